@@ -1,11 +1,11 @@
 """Answers which copies of a disk exist, in all known destinations. Everything here blocks.
 
-A copy is a disk's *own* if it has the disk's identity. Without its state directory, a server
-generates new identities, so its backups then have identities that it has never heard of. Such a
-copy is a *lookalike* if it was made from the same file, or has the same name and path.
+A copy is a disk's *own* if it has the disk's identity. A server that has lost its state directory
+generates new identities, so its earlier backups have identities that it does not know. Such a copy
+is a *lookalike* of a disk if it was made from the same file, or has the same name and path.
 
-If a disk began empty, a lookalike is of an *earlier* disk only if it is older than that beginning.
-A later one is of a blank disk that was served while the real disk's drive was not mounted.
+If a disk was created empty, a lookalike that is older than that creation is of an *earlier* disk. A
+later lookalike is of a blank disk that was served while the real disk's drive was not mounted.
 
 Nothing selects an earlier disk's copy or identity automatically, because a cloned server has the
 same paths, and its disks must not get the WWNs of the originals.
@@ -40,9 +40,11 @@ from .destination import (
 )
 from .verification import Inform
 
-RESPONSE_S = 20.0  # enough for a drive to spin up
-_EARLIER_DISKS_SHOWN = 3  # a script may have rebuilt the lab many times
-_OLDEST_PLAUSIBLE_S = 1_704_067_200  # 2024; a clock that has been reset starts before that
+RESPONSE_S = 20.0  # how long a destination may take to respond; enough for a drive to spin up
+# Limits the warnings, because a script may have recreated the same disk many times.
+_EARLIER_DISKS_SHOWN = 3
+# The start of 2024. An earlier time comes from a clock that has been reset.
+_OLDEST_PLAUSIBLE_S = 1_704_067_200
 _CLOCK_SLACK_S = 60.0
 
 
@@ -53,15 +55,15 @@ class Copies:
     own: list[Image] = field(default_factory=list)
     lookalikes: list[Image] = field(default_factory=list)
     namesakes: list[Image] = field(default_factory=list)
-    """The `lookalikes`, and the copies of another identity that have only the disk's name."""
+    """The copies with another identity: the `lookalikes`, and those that share only the name."""
 
 
 class Order(Enum):
-    """When the disk of a lookalike was in use, compared with the disk that began empty."""
+    """Whether a lookalike's disk was in use before or after the current disk was created empty."""
 
     EARLIER = auto()
     LATER = auto()
-    UNKNOWN = auto()  # a time is missing or implausible, or the disks have taken turns
+    UNKNOWN = auto()  # a time is missing or implausible, or the two disks were used alternately
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +71,12 @@ class EarlierDisk:
     """The newest good copy of a disk that may have been replaced with an empty one."""
 
     copy: Image
-    is_certain: bool  # otherwise, nothing may suggest overwriting the current disk with it
+    # If this is False, no message may suggest overwriting the current disk with the copy.
+    is_certain: bool
 
 
 class Catalog:
-    """The copies in `backups`, which are ordered newest first, of the disks in `records`."""
+    """Assigns the copies in `backups`, which are newest first, to the disks in `records`."""
 
     def __init__(self, backups: Sequence[Backup], records: Records) -> None:
         self.records = records
@@ -90,7 +93,7 @@ class Catalog:
                 self._images[disk or image.disk].append(image)
 
     def copies(self, disk: str, path: str) -> Copies:
-        """Return all copies of the disk that has this name, and its image at this absolute path."""
+        """Return all copies of the disk with this name, whose image is at the absolute `path`."""
         record = self.records.get(disk, IdentityRecord())
         copies = Copies()
         for image in self._images.get(disk, ()):
@@ -110,7 +113,10 @@ class Catalog:
         return first_good(copy for copy in identified if copy.backup.path.parent != destination)
 
     def orders(self, disk: str, path: str, record: IdentityRecord) -> dict[str | None, Order]:
-        """Return the order of each lookalike's identity, if the `record` of a disk began empty."""
+        """Return, by seed, whether each lookalike was in use before or after `disk` was created.
+
+        The result is empty unless the disk's `record` says that it was created empty.
+        """
         if not record.began_empty:
             return {}
         copies = self.copies(disk, path)
@@ -121,7 +127,7 @@ class Catalog:
         return {seed: _order_of(its_copies, began_s) for seed, its_copies in by_seed.items()}
 
     def earlier_disks(self, disk: str, path: str, record: IdentityRecord) -> list[EarlierDisk]:
-        """Return the disks that one which began empty may have replaced, the newest one first."""
+        """If `disk` was created empty, return the disks that it may have replaced, newest first."""
         orders = self.orders(disk, path, record)
         found: dict[str | None, EarlierDisk] = {}
         for copy in self.copies(disk, path).lookalikes:
@@ -131,7 +137,7 @@ class Catalog:
         return [*found.values()]
 
     def is_of_later_disk(self, copy: Image, disk: str, copies: Copies) -> bool:
-        """Return whether a lookalike is certainly of a blank disk that began after `disk`."""
+        """Return whether a lookalike `copy` is certainly of a blank disk created after `disk`."""
         other = copy.backup.records[copy.disk]
         if not other.began_empty or copy in self._same_file:
             return False
@@ -141,16 +147,21 @@ class Catalog:
         return _order_of([copy], began_s) is Order.LATER
 
     def alternatives(self, copy: Image, current: Records) -> Iterator[str]:
-        """Yield warnings about the copies that the user may want instead. See `replaced_disks`."""
+        """Yield warnings about copies that the user may prefer to the `copy` being restored.
+
+        `current` has the server's present identity records, as for `replaced_disks`.
+        """
         newest = self.newest_elsewhere(copy.disk, copy.backup.path.parent)
         if newest is not None and newest.manifest.time_s > copy.manifest.time_s:
             yield newer_copy(copy.disk, newest)
         yield from self.replaced_disks(copy, current)
 
     def replaced_disks(self, copy: Image, current: Records) -> Iterator[str]:
-        """Yield warnings if the disk of a copy that is being restored may have replaced a lost one.
+        """Warn if the `copy` being restored is of an empty disk that may have replaced a lost one.
 
-        This catalog must have the records of a backup. The `current` ones know of a dismissal.
+        This catalog must have been built from a backup's identity records. `current` has the
+        server's present records, which take precedence because they show whether the user has since
+        dismissed the alert.
         """
         disk = self._by_seed.get(copy.seed or "?")
         if disk is None:
@@ -179,7 +190,10 @@ def _has_survived(copy: Image, current: Records) -> bool:
 
 
 def _plausible_beginning(record: IdentityRecord, own: Iterable[Image]) -> float | None:
-    """Return when a disk began, unless the clock or its own backups contradict that."""
+    """Return when a disk was created, or None if that is unknown or implausible.
+
+    The time is implausible if it contradicts the clock or the disk's `own` backups.
+    """
     if record.began_s is None or not _is_plausible(record.began_s):
         return None
     for copy in own:
@@ -190,11 +204,11 @@ def _plausible_beginning(record: IdentityRecord, own: Iterable[Image]) -> float 
 
 
 def _order_of(copies: Sequence[Image], began_s: float | None) -> Order:
-    """Compare the known life of another disk, which has these copies, with a disk's beginning."""
+    """Return whether the disk that has these `copies` was in use before or after `began_s`."""
     if began_s is None or not all(map(_has_plausible_time, copies)):
         return Order.UNKNOWN
     times_s = [copy.manifest.time_s for copy in copies]
-    # Retention removes its oldest backups, but the others still record when it began.
+    # Retention may have removed a disk's oldest backups, but each backup records its creation time.
     if (other_began_s := copies[0].backup.records[copies[0].disk].began_s) is not None:
         times_s.append(other_began_s)
     if max(times_s) < began_s:
@@ -213,7 +227,10 @@ def _is_plausible(time_s: float) -> bool:
 
 
 def _disk_of_file(image: Image, by_mark: Mapping[str | None, str]) -> str | None:
-    """Return the disk that is now served from the file that a copy of another identity is of."""
+    """Return the current disk that is served from the file that a backup `image` was made from.
+
+    `by_mark` maps the file marks of the current images to their disks.
+    """
     if image.seed is None:
         return None
     served_mark = image.backup.records[image.disk].last_image.file
@@ -237,9 +254,9 @@ def newer_copy(disk: str, copy: Image) -> str:
 
 
 def all_backups(destinations: Collection[Path], roots: Iterable[Path | None]) -> list[Backup]:
-    """Return the backups in those destinations that can be read, newest first.
+    """Return the backups in all `destinations` that can be read, newest first.
 
-    The subdirectories of those that are `roots`, such as `backup_folder`, are searched too.
+    If a destination is among `roots`, as `backup_folder` is, its subdirectories are searched too.
     """
     folders = [*destinations]
     for root in roots:
@@ -259,7 +276,8 @@ def all_backups(destinations: Collection[Path], roots: Iterable[Path | None]) ->
 def newest_first(destinations: Iterable[Iterable[Backup]]) -> list[Backup]:
     """Merge the backups of several destinations.
 
-    Each destination keeps its own order, which the names give even if the clock was wrong.
+    The result is ordered newest first. Each destination's backups keep their order by name, which
+    is right even if the clock was wrong.
     """
     return [*heapq.merge(*destinations, key=time_of, reverse=True)]
 
@@ -267,7 +285,7 @@ def newest_first(destinations: Iterable[Iterable[Backup]]) -> list[Backup]:
 def responsive_backups(
     destinations: Iterable[Path], roots: Iterable[Path | None], inform: Inform
 ) -> list[Backup]:
-    """Like `all_backups`, for a command, which a destination that hangs must not stop."""
+    """Like `all_backups`, but skip each destination that hangs, with a warning."""
     folders = dict.fromkeys(destinations)
     for folder in _unresponsive(folders):
         del folders[folder]
@@ -276,7 +294,7 @@ def responsive_backups(
 
 
 def job_destinations(backup: Backup) -> list[Path]:
-    """Return where the jobs of a backup's server wrote to. These paths are untrusted."""
+    """Return the destinations of the jobs that a backup has recorded. These paths are untrusted."""
     assert backup.manifest is not None
     paths = [job.get("destination") for job in backup.manifest.jobs.values()]
     return [Path(path) for path in paths if isinstance(path, str) and os.path.isabs(path)]
@@ -306,7 +324,7 @@ def _unresponsive(folders: Collection[Path]) -> list[Path]:
 # Absent destinations
 
 Absent = dict[Path, float | None]
-"""The destinations whose backups are out of reach, with the time of the last one if it is known."""
+"""The destinations whose backups are unavailable, each with its last backup's time, if known."""
 
 
 def without_backups(folders: Iterable[Path], backups: Sequence[Backup]) -> list[Path]:
@@ -320,7 +338,10 @@ def without_backups(folders: Iterable[Path], backups: Sequence[Backup]) -> list[
 
 
 def absent_warnings(absent: Absent, copy: Image | None) -> Iterator[str]:
-    """Yield a warning for each absent destination that may have a newer copy than this, or any."""
+    """Yield a warning for each absent destination that may have a newer copy than `copy`.
+
+    If `copy` is None, every absent destination gets a warning.
+    """
     for folder, last_s in absent.items():
         if last_s is None:
             yield f"{folder} has no backups now. If its drive is absent, it may have newer ones."
@@ -346,7 +367,7 @@ class LostIdentity:
 
 
 def unconfirmed_disks(config: Config, records: Records) -> set[str]:
-    """Return the disks whose image existed before their identity."""
+    """Return the disks whose unconfirmed identity was generated for an already existing image."""
     return config.disks.keys() & {
         name
         for name, entry in records.items()
@@ -357,7 +378,10 @@ def unconfirmed_disks(config: Config, records: Records) -> set[str]:
 def lost_identities(
     config: Config, catalog: Catalog, disks: Iterable[str], *, by_name: bool = False
 ) -> dict[str, LostIdentity]:
-    """Return the identities that these disks have lost. With `by_name`, any namesake counts."""
+    """Return the former identities of those `disks` that have a lookalike in a backup.
+
+    With `by_name`, any namesake counts as well.
+    """
     lost = {}
     for name in sorted(catalog.records.keys() & disks):
         disk = config.disks[name]

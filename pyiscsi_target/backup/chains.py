@@ -16,13 +16,13 @@ from .reading import parent_of
 
 
 class Chains:
-    """The images of a destination as they are now. Each header is read only once."""
+    """Finds the missing files in a destination's chains. Each header is read only once."""
 
     def __init__(self) -> None:
         self._parents: dict[Path, Path | None] = {}
 
     def missing_file(self, image: Image) -> Path | None:
-        """Return the file of an image, or of one of its ancestors, if that does not exist."""
+        """Return the first missing file among an image and its ancestors, or None if all exist."""
         file: Path | None = image.path
         if image.entry.format == "raw":
             return None if may_exist(image.path) else image.path
@@ -39,7 +39,7 @@ class Chains:
         return None
 
     def problem(self, image: Image) -> str | None:
-        """Return the text for an image that has a `missing_file`."""
+        """Return a message if an image or one of its ancestors is missing, or else None."""
         if (file := self.missing_file(image)) is None:
             return None
         if file == image.path:
@@ -67,7 +67,9 @@ def other_directories(backup: Path) -> list[Path]:
             continue
         try:
             os.scandir(path / DISKS).close()
-        except PermissionError:  # of the directories that cannot be read, only later backups matter
+        # An unreadable directory is included only if it is a later backup, which may depend on this
+        # one.
+        except PermissionError:
             if path not in named or path < backup:
                 continue
         except OSError:
@@ -88,7 +90,7 @@ def depends_on(file: Path, parent: Path) -> bool:
 
 
 def _is_unrelated(file: Path, parent: Path) -> bool:
-    """Return whether the manifests show that an unreadable image is not a descendant."""
+    """Return whether the manifests show that an unreadable `file` is no descendant of `parent`."""
     child, other = (Backup.load(path.parents[1]).images.get(path.stem) for path in (file, parent))
     if child is None:
         return False

@@ -21,7 +21,7 @@ from ..util.rounding import div_round_up
 
 DIGEST_BYTES = 16
 ZERO = bytes(DIGEST_BYTES)  # the digest of a chunk of zeroes
-NO_DATA = ZERO * BLOCK_CHUNKS  # the digests of a block without a record
+NO_DATA = ZERO * BLOCK_CHUNKS  # the digests of an all-zero block, which has no record
 
 _RECORD = Struct(f">Q{len(NO_DATA)}sI")
 _ZEROES = bytes(CHUNK_BYTES)
@@ -49,7 +49,7 @@ def differing(left: Buffer, right: Buffer) -> int:
 
 
 def pack_record(block: int, digests: Buffer) -> bytes:
-    """Return the record of a block."""
+    """Return the checksum file's record for a block, including its CRC."""
     body = block.to_bytes(8) + digests
     return body + crc32c(body).to_bytes(4)
 
@@ -68,15 +68,15 @@ def read_records(image: Path, size_bytes: int) -> Iterator[tuple[int, bytes]]:
 
 
 class Records:
-    """A cursor over records, for a caller that visits blocks in ascending order."""
+    """A cursor over the records of a checksum file, for visiting blocks in ascending order."""
 
     def __init__(self, records: Iterator[tuple[int, bytes]]) -> None:
-        self.count = 0  # of the records that have been passed
+        self.count = 0  # how many records the cursor has passed
         self._records = records
         self._next = next(records, None)
 
     def before(self, block: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the remaining records of earlier blocks."""
+        """Advance the cursor to `block`, and yield the records that it passes."""
         while self._next is not None and self._next[0] < block:
             record, self._next = self._next, next(self._records, None)
             self.count += 1

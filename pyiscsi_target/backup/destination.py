@@ -46,13 +46,15 @@ from .manifest import (
 from .offline_lock import is_locked
 
 UNFINISHED, REMOVED = ".unfinished", ".removed"
-REMOVING = ".removing"  # in a backup whose images are being merged into later ones
-RELEASED = ".released-"  # followed by the name of a disk whose copy no longer counts for --keep
+# Marks a backup that is being removed, while its images are merged into later backups.
+REMOVING = ".removing"
+# Followed by a disk's name, this marks a copy that --keep no longer has to retain.
+RELEASED = ".released-"
 LOCK, VERIFY_LOCK = ".lock", ".verifying"
 
 _NAME, _TIME_FORMAT = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ"), "%Y-%m-%dT%H-%M-%SZ"
 _WINDOWS_PATH = re.compile(r"[A-Za-z]:|\\\\")
-# user@host:, scheme: or an IPv4 address, but not a name that contains a time of day
+# Matches user@host:, scheme: or an IPv4 address, but not a name that contains a time of day.
 _REMOTE_PATH = re.compile(r"[\w.-]+@[\w.-]+:|[A-Za-z][\w.+-]+:(?!(?<=\d\d:)\d\d)|\d+(\.\d+){3}:")
 _DASHES = re.compile("[\u2010-\u2015\u2212\ufe58\ufe63\uff0d]+-*")
 
@@ -94,7 +96,7 @@ class Backup:
 
     @cached_property
     def records(self) -> Records:
-        """The identity records of its server, as far as they can be read."""
+        """The identity records that were saved in this backup. Empty if they cannot be read."""
         manifest, name = self.manifest, f"{STATE}/{DOCUMENT}.json"
         with suppress(OSError, StateError):
             if manifest is not None and name in manifest.files:
@@ -103,7 +105,7 @@ class Backup:
         return {}
 
     def why_denied(self) -> str | None:
-        """Return the error if this process may not read the backup, which is not damage."""
+        """Return an error message if this process may not read the backup. That is not damage."""
         if self.manifest is None:
             return _why_denied(self.path / name for name in MANIFESTS)
         return next(filter(None, (image.why_denied() for image in self.images.values())), None)
@@ -132,7 +134,10 @@ class Image:
 
     @property
     def data_bytes(self) -> int:
-        """The size of the blocks that have data. The first manifest format did not count them."""
+        """The total size of the image's blocks that have data.
+
+        The first manifest format did not count them, so for that, it is the size of the disk.
+        """
         if self.entry.whole_digest is not None:
             return self.entry.size_bytes
         return min(self.entry.records * BLOCK_BYTES, self.entry.size_bytes)
@@ -149,7 +154,7 @@ class Image:
 
     @property
     def is_good(self) -> bool:
-        """Whether it is complete and no damage has been found in it."""
+        """Whether the copy is complete, and no damage has been found in it."""
         return not self.entry.unreadable and not (self.check and self.check.is_damaged)
 
     @property
@@ -158,15 +163,17 @@ class Image:
         return self.backup.path / f"{RELEASED}{self.disk}"
 
     def used_bytes(self, *, has_base: bool) -> int:
-        """Return the space that it takes with its checksums. Raises OSError.
+        """Return the space that the image and its checksum file take. Raises OSError.
 
-        If an earlier image of its family exists (`has_base`), what it shares with that is left out.
+        `has_base` means that an earlier image that it builds on still exists. The data that the two
+        share is then not counted.
         """
         checksums = checksum_file(self.path)
         checksum_bytes = 0
-        with suppress(FileNotFoundError):  # the first format has none
+        with suppress(FileNotFoundError):  # the first manifest format has no checksum file
             checksum_bytes = space_used(checksums, checksums.stat())
-        if has_base and self.entry.format == "raw":  # a reflink reports shared blocks as its own
+        # A reflinked file's allocated size includes shared blocks, so count only what was written.
+        if has_base and self.entry.format == "raw":
             return self.entry.written_bytes + checksum_bytes
         return space_used(self.path, self.path.stat()) + checksum_bytes
 
@@ -221,7 +228,7 @@ def images_by_disk(backups: list[Backup]) -> dict[str, list[Image]]:
 
 
 def sealed_mtime_ns(time_s: float) -> int:
-    """Return the modification time of a backup's images. FAT stores only even seconds."""
+    """Return the modification time for a backup's images, rounded to even seconds for FAT."""
     return int(time_s) // 2 * 2 * 10**9
 
 
@@ -236,7 +243,7 @@ def seal(path: Path, time_s: float) -> None:
 
 
 def local_directory(text: str) -> Path:
-    """Return the absolute path that an operator means. Raises UsageError if it is not local.
+    """Return the absolute path of a directory that the user typed. Raises UsageError if not local.
 
     The name of an existing directory is always accepted.
     """
@@ -276,7 +283,8 @@ def require_no_pasted_option(text: str) -> None:
 def is_backup(path: Path) -> bool:
     """Return whether a directory is one backup, as opposed to a destination.
 
-    Any one of its three signs may be missing, or may be a coincidence.
+    A backup has a manifest, a timestamp as its name, and a directory of disks. Two of these are
+    required, because any one may be missing or be a coincidence.
     """
     has_manifest = any(os.path.lexists(path / name) for name in MANIFESTS)
     return has_manifest + has_backup_name(path) + os.path.isdir(path / DISKS) > 1
@@ -287,7 +295,10 @@ def has_backup_name(path: Path) -> bool:
 
 
 def is_named_after_its_time(backup: Backup) -> bool:
-    """Return False if a backup got a later name, so that it sorts after one from a wrong clock."""
+    """Return whether a backup's name matches the time in its manifest.
+
+    If the clock was set back, a backup gets a later name, so that it still sorts after the others.
+    """
     assert backup.manifest is not None
     return backup.path.name <= utc_datetime(backup.manifest.time_s + 60).strftime(_TIME_FORMAT)
 
@@ -347,10 +358,12 @@ def _in_use(directory: Path) -> InUse:
 def locked(directory: Path) -> Iterator[None]:
     """Keep other commands out of a directory, which is created if its parent exists.
 
-    Removes what a killed command has left. Raises InUse, and StorageError for any OSError.
+    The leftovers of a killed command are removed first. Raises InUse, and StorageError for any
+    OSError.
     """
     try:
-        with suppress(FileExistsError):  # a file, for which the next line has the better error
+        # If a file has this name, the `open` below gives a better error.
+        with suppress(FileExistsError):
             make_private_directory(directory, exist_ok=True)
         with open(directory / LOCK, "ab", opener=open_lock_file) as file:
             with suppress(OSError):  # some file systems have no locks
@@ -369,7 +382,8 @@ def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
 
     The destination must be `locked`.
     """
-    if earlier := directories_in(destination):  # the clock may have been set back
+    # Name the backup later than all existing ones, even if the clock has been set back.
+    if earlier := directories_in(destination):
         newest = earlier[0]
         with suppress(ValueError):
             time_s = max(time_s, timegm(time.strptime(newest.name, _TIME_FORMAT)) + 1)
@@ -377,7 +391,8 @@ def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
     final = destination / utc_datetime(int(time_s)).strftime(_TIME_FORMAT)
     make_private_directory(unfinished)
     try:
-        give_to_owner(unfinished, destination)  # who must be able to remove it after a kill
+        # The destination's owner must be able to remove this directory if we are killed.
+        give_to_owner(unfinished, destination)
         yield unfinished, final
         hand_over(unfinished, destination)
         rename(unfinished, final, LONG_RETRY_S)

@@ -58,18 +58,20 @@ class Written:
     records: int = 0
     data_bytes: int = 0
     unreadable: Ranges = field(default_factory=list)
-    changes: DirtyBitmap = field(default_factory=DirtyBitmap)  # from the base, if there is one
+    # The chunks that differ from the base image. Empty if there is no base.
+    changes: DirtyBitmap = field(default_factory=DirtyBitmap)
 
 
 @dataclass(slots=True)
 class _Update:
-    """How one block differs from the base, or from zeroes if there is none."""
+    """How one block differs from the base image, or from zeroes if there is no base."""
 
     block: int
-    changed: int = 0  # mask
+    changed: int = 0  # the mask of the chunks that differ
     zeroed: int = 0  # the changed chunks that are now zero
     is_empty: bool = False  # the whole block is now zero
-    data: list[tuple[int, memoryview]] = field(default_factory=list)  # by offset in the block
+    # The nonzero data to write, as (offset in the block, data).
+    data: list[tuple[int, memoryview]] = field(default_factory=list)
 
 
 def write_image(
@@ -217,7 +219,7 @@ class _VhdxWriter:
 
     libvhdi misreads differencing images that have ZERO blocks or no sector bitmap. Where the file
     `is_sparse`, both are therefore allocated as holes. A bitmap's BAT entry still takes a block of
-    the file system, so beyond the first TiB, only groups with changes or data have one.
+    the file system, so beyond the first TiB, only groups with changes or data get a bitmap.
     """
 
     def __init__(
@@ -228,7 +230,8 @@ class _VhdxWriter:
         if base is not None:
             with open_backup_image(base) as parent:
                 assert isinstance(parent, VhdxDisk)
-                # Without an absolute path, a copied destination cannot refer to the original.
+                # Store only the relative path, so that a copied destination never uses the
+                # original.
                 paths = ParentPaths(paths_between(file.path, base.path).relative)
                 link, disk_id = ParentLink(parent.data_write_guid, paths), parent.metadata.disk_id
         new = NewDisk(
@@ -249,9 +252,10 @@ class _VhdxWriter:
         self._file, self._geometry, self._bat_start = file, new.geometry, new.bat_start
         self._end = os.fstat(file.fd).st_size
         self._group = 0
-        self._entries: dict[int, int] = {}  # by index in the BAT
+        self._entries: dict[int, int] = {}  # the current group's BAT entries, by index
         self._bitmap: bytearray | None = None
-        self._with_bitmap: set[int] = set()  # the groups that get one even if they need none
+        # The groups that get a sector bitmap even if they need none, for the sake of libvhdi.
+        self._with_bitmap: set[int] = set()
         if is_sparse and base is not None:
             ratio, records = new.geometry.chunk_ratio, read_records(base.path, disk.size_bytes)
             self._with_bitmap = {*range(_ALL_BITMAPS_BYTES // BLOCK_BYTES // ratio)}

@@ -28,9 +28,9 @@ VERIFICATION = "verified.json"
 CONFIG, DISKS, SECRETS, STATE = "config.toml", "config.disks", "config.secrets", "state"
 
 FORMAT = 3  # increase it if older versions would misread a backup
-_WHOLE_FILE_DIGESTS = 2  # the first format; it shared its number with the state files
+_WHOLE_FILE_DIGESTS = 2  # the first manifest format, which used the state files' version number
 MAX_MANIFEST_BYTES = 64 << 20
-MAX_RANGES = 1000  # listed for one disk
+MAX_RANGES = 1000  # the most byte ranges that are listed for one disk
 
 _SMALL_FILE = re.compile(rf"{CONFIG}|({SECRETS}|{STATE})/(?!\.\.?$)[^/\\\0]+")
 
@@ -46,7 +46,7 @@ class ManifestError(ExpectedError):
 class Origin(BaseModel):
     """The image file that a disk was served from. Earlier releases recorded none of this."""
 
-    file_marks: list[str] = []  # of the image, and then of its snapshots
+    file_marks: list[str] = []  # the file marks of the image, and then of its snapshots
     modified_ns: int | None = None
     disk_id: str | None = None  # the virtual disk ID of a VHDX
 
@@ -55,28 +55,36 @@ class DiskEntry(BaseModel):
     """One disk in a backup."""
 
     size_bytes: int = Field(gt=0, lt=1 << 63)
-    was: str  # its path in the config
+    was: str  # the disk's path in the config, at the time of the backup
     origin: Origin = Origin()
     format: BackupFormat = "raw"
     original_format: Literal["raw", "vhd", "vhdx"] = "raw"
-    block_size: Literal[512, 4096] | None = None  # None in the first format
+    block_size: Literal[512, 4096] | None = None  # None in the first manifest format
     physical_block_size: int | None = None
     fixed: bool = False  # all of its space was allocated
     thin: bool = True  # hosts could unmap its blocks
-    family: str = ""  # the ID of the full backup that it may share data with
-    records: int = 0  # in its checksum file
+    # The ID of the full backup that the image builds on. A family's images may share data.
+    family: str = ""
+    records: int = 0  # the number of records in its checksum file
     written_bytes: int = 0
     unreadable: Ranges = []  # what the disk itself failed to read; stored as zeroes
-    read_s: float = 0  # when the disk was last read completely, for this backup or its bases
-    verified_s: float = 0  # when the data that it shares was last verified, or written in full
-    untracked: Ranges = []  # what differed from its base although no write had been tracked there
-    whole_digest: str | None = None  # the first format has this in place of a checksum file
+    # When the disk was last read completely, for this backup or for one that it builds on.
+    read_s: float = 0
+    # When the data that the image shares with earlier ones was last verified, or written in full.
+    verified_s: float = 0
+    # The ranges that differed from the base image although no write had been tracked there.
+    untracked: Ranges = []
+    # Only in the first manifest format: a digest of the whole image, instead of a checksum file.
+    whole_digest: str | None = None
 
 
 class OmittedKey(BaseModel):
-    """A key that the config in a backup cannot have. Earlier releases recorded none."""
+    """A config key that is stored in the manifest, because the backup's config cannot have it.
 
-    path: tuple[str, ...] = Field(min_length=1)  # its tables, and then its name
+    Earlier releases did not record such keys.
+    """
+
+    path: tuple[str, ...] = Field(min_length=1)  # the enclosing tables, and then the key's name
     value: Any
 
 
@@ -93,11 +101,11 @@ class Manifest(BaseModel):
     disks: dict[DiskName, DiskEntry]
     missing: dict[str, str] = {}  # disks that could not be backed up, with the reasons
     excluded: list[str] = []  # disks that were not selected
-    jobs: dict[str, dict[str, Any]] = {}  # see `portable_jobs`
+    jobs: dict[str, dict[str, Any]] = {}  # the settings of the server's jobs; see `portable_jobs`
     omitted: list[OmittedKey] = []
-    files: dict[str, str] = {}  # the small files, in base64
+    files: dict[str, str] = {}  # the config, secrets and state files by name, in base64
     secrets: dict[str, str] = {}  # the original path of each secret file, even if `files` lacks it
-    file_digests: dict[str, str] = {}  # the first format has only these
+    file_digests: dict[str, str] = {}  # only in the first format, which has no `files`
 
     @property
     def missing_secrets(self) -> dict[str, str]:
@@ -105,7 +113,10 @@ class Manifest(BaseModel):
         return {name: path for name, path in self.secrets.items() if name not in self.files}
 
     def name_of_secret(self, name: str, path: str) -> str | None:
-        """Return the name of its copy of a secret that another backup lists, if it has one."""
+        """Return the name under which this backup stores a secret, or None if it lacks the secret.
+
+        `name` and `path` are the secret's name and original path in another backup.
+        """
         if self.secrets:
             names = [own for own, original in self.secrets.items() if original == path]
         else:  # earlier releases did not record the paths
@@ -113,7 +124,7 @@ class Manifest(BaseModel):
         return next((own for own in names if own in {*self.files, *self.file_digests}), None)
 
     def content_of(self, name: str) -> bytes:
-        """Return the content of a small file."""
+        """Return the content of a config, secret or state file that the manifest embeds."""
         return b64decode(self.files[name])
 
 
@@ -121,9 +132,9 @@ class Check(BaseModel):
     """The result of verifying one disk."""
 
     time_s: float = Field(ge=0, lt=1e11)
-    mtime_ns: int | None = None  # of the image at that time
+    mtime_ns: int | None = None  # the image's modification time when it was verified
     damaged: Ranges = []
-    problem: str | None = None  # damage that has no range
+    problem: str | None = None  # describes damage that is not limited to byte ranges
 
     @property
     def is_damaged(self) -> bool:
@@ -131,28 +142,28 @@ class Check(BaseModel):
 
 
 class Verification(BaseModel):
-    """The latest results for the disks of one backup."""
+    """The latest verification results for the disks of one backup."""
 
     disks: dict[str, Check] = {}
-    merged_ns: dict[str, int] = {}  # the modification times that merges gave to its images
-    # Which new results this process writes to the backup
+    merged_ns: dict[str, int] = {}  # by disk: the image's modification time after a merge
+    # Which new verification results this process saves in the backup. This field is not stored.
     stores: Literal["all", "damage", "nothing"] = Field(default="all", exclude=True)
 
 
 def add_range(ranges: Ranges, start: int, end: int) -> None:
-    """Append a range. Beyond `MAX_RANGES`, the last one grows to include it."""
+    """Append a range to a list, or extend its last range if the list has `MAX_RANGES`."""
     if ranges and (ranges[-1][1] == start or len(ranges) == MAX_RANGES):
         start = ranges.pop()[0]
     ranges.append((start, end))
 
 
 def embedded(files: Mapping[str, bytes]) -> dict[str, str]:
-    """Return small files as the manifest stores them."""
+    """Encode the content of files in base64, for `Manifest.files`."""
     return {name: b64encode(content).decode() for name, content in files.items()}
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> None:
-    """Write both copies. Raises OSError and ManifestError."""
+    """Write both copies of a backup's manifest. Raises OSError and ManifestError."""
     envelope = {"format": FORMAT, "content": manifest.model_dump(mode="json")}
     text = json.dumps({**envelope, "sha256": _digest(envelope)}, indent=1, sort_keys=True)
     if len(text) >= MAX_MANIFEST_BYTES:
@@ -197,7 +208,7 @@ def _upgraded(old: dict[str, Any]) -> dict[str, Any]:
         name: {
             "size_bytes": disk["size_bytes"],
             "was": disk["was"],
-            "written_bytes": disk["size_bytes"],  # at most; it was not recorded
+            "written_bytes": disk["size_bytes"],  # an upper bound; the amount was not recorded
             "original_format": format_of(Path(disk["was"])).name.lower(),
             "whole_digest": str(digests.pop(disk["image"])),
         }
@@ -212,7 +223,7 @@ def _digest(envelope: object) -> str:
 
 
 def read_verification(backup: Path) -> Verification:
-    """Return the recorded results. A record that cannot be read counts as none."""
+    """Return a backup's recorded verification results, which are empty if they cannot be read."""
     try:
         return Verification.model_validate_json(read_small(backup / VERIFICATION))
     except (OSError, ValueError):
@@ -220,7 +231,7 @@ def read_verification(backup: Path) -> Verification:
 
 
 def write_verification(backup: Path, verification: Verification) -> None:
-    """Replace the record atomically and durably. Raises OSError."""
+    """Replace a backup's verification results atomically and durably. Raises OSError."""
     temporary = backup / f"{VERIFICATION}.{os.getpid()}"
     with replacing(backup / VERIFICATION, temporary, open_for_owner) as file:
         file.write(verification.model_dump_json(indent=1).encode())

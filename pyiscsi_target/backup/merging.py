@@ -32,16 +32,19 @@ from .manifest import Ranges
 from .output_file import OutputFile, ScatteredReader, unreliable
 from .reading import has_all_records, open_backup_image
 
-_WINDOW_PIECES = 4096  # at most, are read back together
-_CHECKED_PIECES = 16  # between two checks of the free space
-_TIME_STEP_S = 4  # more than the tolerance of `robocopy /FFT` and `rsync --modify-window=2`
+_WINDOW_PIECES = 4096  # the most pieces that are written before a flush and a read-back
+_CHECKED_PIECES = 16  # the free space is checked once per this many pieces
+# A merged image's modification time advances by at least this much, which is more than the
+# tolerance of `robocopy /FFT` and `rsync --modify-window=2`.
+_TIME_STEP_S = 4
 
 
 class _Medium:
     """Reads scattered pieces of an image's file, with one blocking call each.
 
-    Through the image, each cache miss would cost a thread switch, and readahead would fill the page
-    cache with the holes between the pieces. That takes several times as long.
+    If they were read through the image's store, each cache miss would cost a thread switch, and
+    readahead would fill the page cache with the holes between the pieces. That takes several times
+    as long.
     """
 
     def __init__(self, path: str, *, is_cached: bool = False) -> None:
@@ -58,9 +61,9 @@ class _Medium:
 
 
 def has_intact_changes(child: Image, parent: Image, progress: Progress) -> bool:
-    """Return whether the child's own data turns the parent's checksums into the child's.
+    """Return whether applying the child's own data to the parent gives the child's checksums.
 
-    If so, merging them loses no good data. Raises StorageError (BUSY).
+    If so, merging the child into the parent loses no good data. Raises StorageError (BUSY).
     """
 
     async def compare() -> bool:
@@ -131,7 +134,7 @@ def growth_bytes(parent: Path, child: Image) -> int:
 
 
 def future_merges(backups: list[Backup]) -> Iterator[tuple[Image, Image, int]]:
-    """Yield each VHDX child with its parent, and the child's space, which bounds their merge."""
+    """Yield each VHDX child, its parent, and the child's space, which is the most a merge needs."""
     for images in images_by_disk(backups).values():
         for child, parent in pairwise(images):
             if child.entry.format == "vhdx" and child.entry.family == parent.entry.family:
@@ -143,21 +146,22 @@ def future_merges(backups: list[Backup]) -> Iterator[tuple[Image, Image, int]]:
 
 
 def require_room_to_merge(backups: list[Backup], space: SpacePlan) -> None:
-    """Raise OUT_OF_SPACE unless each VHDX chain can be shortened from its oldest image on.
+    """Raise OUT_OF_SPACE unless there is room to merge each VHDX chain, oldest image first.
 
-    Otherwise no backup could be deleted from a full destination.
+    Without that room, no backup could be deleted from a full destination.
     """
     spare_bytes = space.spare_bytes()
     for child, parent, child_bytes in future_merges(backups):
         if child_bytes > spare_bytes:
-            with suppress(OSError):  # the parent is missing
+            with suppress(OSError):  # skip the check if the parent is missing
                 space.require(growth_bytes(parent.path, child))
 
 
 def unshare(image: Path, space: SpacePlan) -> None:
-    """Replace a file that has other names, as after `cp -al`, with a copy that may be changed.
+    """If an image is hard-linked (as by `cp -al`) or a symbolic link, replace it with a copy.
 
-    Raises StorageError and OSError.
+    A merge can then change the image without affecting its other names. Raises StorageError and
+    OSError.
     """
     status = image.stat()
     if status.st_nlink < 2 and not image.is_symlink():
@@ -178,10 +182,11 @@ def unshare(image: Path, space: SpacePlan) -> None:
 
 
 def merge(parent: Path, child: Image, space: SpacePlan, progress: Progress) -> None:
-    """Merge a verified child into its unshared parent. Raises StorageError and OSError.
+    """Merge a verified child into a parent that has no other names (see `unshare`).
 
     The result has the child's name, and often its size. It gets a later modification time than any
-    earlier file of that name, or else rsync and similar tools would not copy it.
+    earlier file of that name, or else rsync and similar tools would not copy it. Raises
+    StorageError and OSError.
     """
     set_mode(parent, 0o600)
     asyncio.run(_merge(parent, child, space, progress))
@@ -193,7 +198,10 @@ def merge(parent: Path, child: Image, space: SpacePlan, progress: Progress) -> N
 
 
 async def _merge(path: Path, child: Image, space: SpacePlan, progress: Progress) -> None:
-    """Like `merge_image`, but reads the result back, and opens the child only for reading."""
+    """Merge `child` into the parent at `path`, and read the result back.
+
+    Unlike `merge_image`, this opens the child only for reading.
+    """
     parent = open_image(path, read_only=False, parent_folders=(child.backup.path.parent,))
     try:
         source = open_image(child.path, read_only=True, parent=parent)
@@ -203,7 +211,8 @@ async def _merge(path: Path, child: Image, space: SpacePlan, progress: Progress)
     async with source:
         assert isinstance(parent, VhdxDisk)
         assert isinstance(source, VhdxDisk)
-        if parent.size_bytes != source.size_bytes:  # damage that the child hides
+        # The sizes differ only if the parent is damaged in a way that the child hides.
+        if parent.size_bytes != source.size_bytes:
             await merge_into_parent(source, progress, adopts=True)
             return
         await parent.begin_merge()  # keeps its DataWriteGuid, so the child stays valid
@@ -220,7 +229,7 @@ async def _merge(path: Path, child: Image, space: SpacePlan, progress: Progress)
 async def _copy(
     child: VhdxDisk, parent: VhdxDisk, space: SpacePlan, progress: DiskProgress
 ) -> DirtyBitmap:
-    """Write the child's own data to the parent durably, and return where that is."""
+    """Write the child's own data to the parent durably, and return the chunks that were written."""
     changed, crc = DirtyBitmap(), 0
     unchecked: list[tuple[int, int]] = []
     unflushed = FlushBatch(max_writes=_WINDOW_PIECES)
@@ -260,7 +269,7 @@ async def _read_back(disk: VhdxDisk, ranges: Ranges, expected_crc: int) -> None:
 
 
 async def _free_empty_blocks(full: VhdxDisk, child: Image, changed: DirtyBitmap) -> None:
-    """Deallocate the blocks that have become zero, or a full image would never shrink."""
+    """Deallocate the changed blocks that are now all zero, so that a full image can shrink."""
     records = Records(read_records(child.path, child.entry.size_bytes))
     for block in changed.blocks():
         if records.take(block) == NO_DATA:

@@ -29,7 +29,7 @@ def offline_backup(state_dir: Path) -> Iterator[None]:
 
 @asynccontextmanager
 async def preempting_offline_backup(state_dir: Path) -> AsyncIterator[None]:
-    """Make an offline backup release the state directory, which the block then locks."""
+    """Ask any offline backup to release the state directory, so that the caller can lock it."""
     if not is_offline_backup(state_dir):
         yield
         return
@@ -61,7 +61,7 @@ def is_locked(path: Path) -> bool:
 
 @contextmanager
 def holding(path: Path) -> Iterator[None]:
-    """Hold the exclusive lock on a file that only signals a state, if that is possible."""
+    """Hold an exclusive lock on `path`, as a signal to other processes. Failures are ignored."""
     with ExitStack() as stack:
         with suppress(OSError):
             file = stack.enter_context(open(path, "ab", opener=open_lock_file))

@@ -18,7 +18,7 @@ def origin_of(image: Path | None, image_format: ImageFormat) -> Origin:
     with suppress(OSError, StorageError):
         if image is not None and image.is_file():
             origin.modified_ns = image.stat().st_mtime_ns
-            # Other parents, such as a golden image, also belong to other disks.
+            # Record only its snapshots: other parents, such as a golden image, are shared by disks.
             resolved = image.resolve()
             snapshots = (
                 parent for parent in parents_of(image) if snapshot_name(resolved, parent.name)

@@ -30,7 +30,7 @@ def is_original(directory: Path) -> bool:
 
 
 def backup_with(path: Path) -> Path | None:
-    """Return the backup, or the copy of one, that has this image, config or state directory."""
+    """Return the backup, or a copy of one, that contains this image, config or state directory."""
     real_path = Path(os.path.realpath(path))
     for entry in (real_path, real_path.parent):
         if entry.name in (CONFIG, DISKS, STATE):
@@ -41,6 +41,6 @@ def backup_with(path: Path) -> Path | None:
 
 
 def original_with(path: Path) -> Path | None:
-    """Like `backup_with`, but return None for a copy."""
+    """Return the original backup that contains this image, config or state directory, if any."""
     directory = backup_with(path)
     return directory if directory is not None and is_original(directory) else None

@@ -17,16 +17,16 @@ __all__ = ["DiskLost", "Piece", "PointInTime", "PointInTimeDisk", "PointInTimeLo
 
 
 class PointInTimeLost(ExpectedError):
-    """The rest of the content can no longer be read. The message says why."""
+    """The disks' point-in-time data can no longer be read. The message says why."""
 
 
 class DiskLost(PointInTimeLost):
-    """One disk can no longer be read, but the following ones can."""
+    """One disk can no longer be read, but the backup can continue with the other disks."""
 
 
 @dataclass(frozen=True, slots=True)
 class PointInTimeDisk:
-    """One disk as hosts saw it."""
+    """One disk, as hosts saw it at the backup's point in time."""
 
     name: str
     path: str  # as in the config
@@ -36,7 +36,8 @@ class PointInTimeDisk:
     format: Literal["raw", "vhd", "vhdx"]
     fixed: bool  # all of its space is allocated
     thin: bool  # hosts can unmap its blocks
-    only_changes: bool = False  # its pieces cover only the changes since the requested backup
+    # If True, only the changes since the backup that the new one builds on are read.
+    only_changes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +46,9 @@ class PointInTime:
 
     time_s: float
     disks: Sequence[PointInTimeDisk]
-    not_ready: Mapping[str, str]  # the disks without content, with the reasons
+    not_ready: Mapping[str, str]  # the disks that cannot be read, with the reasons
     state: Mapping[str, Document]  # all state documents, including those in Ceph
-    config_text: str  # of the config that is being served; the file may have changed since
+    config_text: str  # the config that is being served; the file may have changed since
     reserves: Mapping[int, int]  # the bytes to leave free, by `st_dev`
     read: Callable[[], Iterator[tuple[PointInTimeDisk, Iterator[Piece]]]]
     """Yields each disk with its pieces, in ascending order. Blocking, and can be called only once.
@@ -55,9 +56,9 @@ class PointInTime:
     A piece is valid until the next one is read. Raises PointInTimeLost.
     """
     tracked: Mapping[str, DirtyBitmap]
-    """The changes that the server has seen on the disk that is being read, if it knows them."""
+    """By disk name, the tracked changes of the disk that is being read, if the server has any."""
     changed_bytes: Mapping[str, int]
-    """In a dry run, how much of each tracked disk has changed since the destination's backup."""
+    """In a dry run, how much of each tracked disk has changed since its last backup here."""
     data_bytes: Mapping[str, int]
     """An estimate of the data in the blocks that `read` yields for each disk, to show progress."""
 

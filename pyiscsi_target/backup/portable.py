@@ -28,8 +28,10 @@ from .point_in_time import PointInTimeDisk
 
 _RAW_DEFAULTS = {"block_size": 512, "physical_block_size": 4096}
 
-_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", "restore")  # in a disk's record
-# Documents about the old server itself. With "place", a restored server would warn of a clone.
+# The keys of a disk's identity record that describe its old image file.
+_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", "restore")
+# The state documents that describe the old server itself, and are not carried over. If it had
+# "place", a restored server would warn that it is a clone.
 LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
 
 
@@ -52,7 +54,7 @@ def persistent_disks(config_text: str) -> list[str]:
 
 
 def set_image(table: MutableMapping[str, Any], disk: str, image_format: ImageFormat) -> None:
-    """Point the table of a disk at its image next to the config, and keep its filters."""
+    """Point a disk's config table at its image next to the config, keeping any filter prefixes."""
     filters = table["path"].removesuffix(without_filters(table["path"]))
     table["path"] = f"{filters}{DISKS}/{disk}{image_format.value}"
 
@@ -60,7 +62,7 @@ def set_image(table: MutableMapping[str, Any], disk: str, image_format: ImageFor
 def portable_config(
     text: str, path: Path, config: Config, disks: Iterable[PointInTimeDisk]
 ) -> PortableConfig:
-    """Convert the `text` of the config at `path`."""
+    """Convert the `text` of the config at `path` into the form that a backup stores."""
     document = parse_toml(text.replace("\r\n", "\n"))
     server, tables = document.get("server", {}), document.get("disks", {})
     if "state_dir" in server:
@@ -94,7 +96,7 @@ def portable_config(
 def _omit_keys(
     table: MutableMapping[str, Any], model: type[BaseModel], *location: str
 ) -> list[OmittedKey]:
-    """Remove the keys that a backup's config cannot have. Returns those that a restore needs."""
+    """Remove the keys that a backup's config cannot have, and return those that a restore needs."""
     remove_keys(table, keys_with(Reach.REBUILT, model))
     omitted = []
     for key in (*keys_with(Reach.LOCAL, model), *keys_with(Trait.NOT_FOR_RAW, model)):
@@ -107,7 +109,8 @@ def _omit_keys(
 def portable_jobs(config: Config, destination: Path) -> dict[str, dict[str, Any]]:
     """Return the settings of the jobs, which a restored server resumes only on request.
 
-    `destination` is stored as an empty string, because its drive may be mounted elsewhere then.
+    A job that writes to `destination` gets an empty string instead, because that drive may be
+    mounted elsewhere when the backup is restored.
     """
     jobs = {name: job.model_dump(mode="json") for name, job in config.jobs.items()}
     for name in config.snapshot_jobs:
@@ -141,7 +144,7 @@ def portable_state(state: Mapping[str, Document]) -> dict[str, Document]:
 
 
 def with_new_images(identities: Document, records: Mapping[str, DiskRecord]) -> Document:
-    """Return the identities document with these records in place of the old files' records."""
+    """Return the identities document, updated to describe the restored images in `records`."""
     entries = records_in(identities)
     for name in entries.keys() & records.keys():
         entries[name] = entries[name].without(*_OLD_FILE_KEYS) | records[name].entry

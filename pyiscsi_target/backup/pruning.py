@@ -47,7 +47,7 @@ from .reading import parent_of
 from .verification import Inform, verify_images
 
 Merges = dict[Path, Image]
-"""The images of a backup that must be merged, with their children."""
+"""The images of an expiring backup that must be merged, each mapped to its child."""
 
 
 class StillNeeded(ExpectedError):
@@ -55,7 +55,7 @@ class StillNeeded(ExpectedError):
 
 
 class DamageFound(StillNeeded):
-    """The `image` that would have replaced one of the backup's images turned out to be damaged."""
+    """A backup cannot be removed, because the later `image` that depends on it is damaged."""
 
     def __init__(self, image: Image) -> None:
         super().__init__(f"the damaged backup {image.backup.path.name} depends on it")
@@ -64,10 +64,11 @@ class DamageFound(StillNeeded):
 
 @contextmanager
 def changing(destination: Path) -> Iterator[None]:
-    """Lock a destination, and afterwards protect its VHDX chains from versions that predate them.
+    """Lock a destination, and afterwards protect its VHDX chains from older releases.
 
-    Their `--keep` would delete a chain's base. They begin by deleting the directory `REMOVED`, and
-    fail if that is a symbolic link, whereas later versions delete the link.
+    In releases that predate chains, `--keep` would delete a chain's base. Those releases begin by
+    deleting the directory `REMOVED`, and fail if it is a symbolic link, so such a link is left
+    there. Later releases delete the link.
     """
     with locked(destination):
         try:
@@ -89,7 +90,8 @@ def has_unfinished(destination: Path) -> bool:
 def remove_unfinished(destination: Path) -> None:
     """Remove what a killed command has left, unless the destination is in use or unreachable."""
     if has_unfinished(destination):
-        with suppress(ExpectedError), changing(destination):  # taking the lock removes them
+        # Taking the lock removes the leftovers.
+        with suppress(ExpectedError), changing(destination):
             pass
 
 
@@ -111,8 +113,8 @@ def configured_files(config: Config, base_dir: Path) -> dict[Path, str]:
 class Pruner:
     """Removes backups from a destination, which must be locked for that.
 
-    `backups` are those in the destination; removed ones are dropped from the list. `configured` is
-    from `configured_files`.
+    `backups` are those in the destination; removed ones are dropped from the list. `configured`
+    maps the files that the config uses to their disks (see `configured_files`).
     """
 
     def __init__(
@@ -127,15 +129,17 @@ class Pruner:
         self._configured = configured
         self._inform = inform
         self.reserves = reserves
-        self._verified: dict[Path, Path | None] = {}  # images with intact changes, and from what
+        # Maps each child whose own data has been verified to the parent that it was checked
+        # against.
+        self._verified: dict[Path, Path | None] = {}
 
     def add(self, backup: Backup) -> None:
-        """Add the newest backup."""
+        """Register a backup that has just been written."""
         self._backups.insert(0, backup)
         self._images |= {image.path: image for image in backup.images.values()}
 
     def plan(self, path: Path, *, gone: Collection[Path] = ()) -> Merges:
-        """Return the merges that the removal of a backup needs, once the backups `gone` are gone.
+        """Return the merges needed to remove a backup, assuming that those in `gone` are removed.
 
         Raises StillNeeded if the backup is in use, or if a merge would not be safe.
         """
@@ -170,16 +174,18 @@ class Pruner:
                 raise StillNeeded(f'the renamed or unreadable backup "{name}" depends on it')
             if child.check and child.check.is_damaged:
                 raise StillNeeded(f"the damaged backup {name} depends on it")
-        if len(children) > 1:  # the first one was unreadable when the second was written
+        # An image has two children if the first was unreadable when the second was written.
+        if len(children) > 1:
             raise StillNeeded(f"both {names[0]} and {names[1]} depend on it")
         return self._images[children[0]] if children else None
 
     def damaged_families(
         self, images: Sequence[Image], old: Collection[Backup], progress: Progress
     ) -> set[str]:
-        """Verify what the removal of `old` will merge, among a disk's images, newest first.
+        """Verify the images that removing the `old` backups will merge into their parents.
 
-        Returns the families in which that is damaged. Raises StorageError (BUSY).
+        `images` are those of one disk, newest first. Returns the families (`DiskEntry.family`) in
+        which damage was found. Raises StorageError (BUSY).
         """
         kept = {
             image.entry.family for image in images if image.backup not in old or image is images[0]
@@ -200,7 +206,8 @@ class Pruner:
 
     def _has_intact_changes(self, file: Path, child: Image, progress: Progress) -> bool:
         if self._verified.get(child.path) != file:
-            parent = self._images.get(file)  # unknown if its removal was interrupted
+            # None if the removal of the parent's backup was interrupted.
+            parent = self._images.get(file)
             if parent is None or parent.was_modified():
                 return False
             if not has_intact_changes(child, parent, progress):
@@ -224,11 +231,16 @@ class Pruner:
                 raise DamageFound(child)
 
     def require_space(self, path: Path, merges: Merges) -> SpacePlan:
-        """Return the plan for these merges. Raises StorageError (OUT_OF_SPACE) and OSError."""
+        """Check that the merges fit, and return the space plan for them.
+
+        Raises StorageError (OUT_OF_SPACE) and OSError.
+        """
         space = SpacePlan(path, "merging it into the next backup", self.reserves).temporary()
-        for parent, child in merges.items():  # each merge returns its space before the next one
+        # Check each merge separately, because it frees its space before the next one begins.
+        for parent, child in merges.items():
             need_bytes = space_used(child.path, child.path.stat())
-            # The rest of an interrupted merge is unknown, so it is only watched.
+            # How much an interrupted merge still needs is unknown, so its space is checked only
+            # while it runs.
             if need_bytes > space.spare_bytes() and not (path / REMOVING).exists():
                 space.require(need_bytes if parent_of(parent) else growth_bytes(parent, child))
         return space
@@ -261,7 +273,7 @@ class Pruner:
                 self._remove_files(path, {})
             removed = path
         self._forget(path)
-        sync_directory(path.parent)  # the rename must be durable first
+        sync_directory(path.parent)  # make the rename durable before any file is deleted
         remove_tree(removed)
         sync_directory(path.parent)
         return merges
@@ -269,7 +281,8 @@ class Pruner:
     def _remove_files(self, path: Path, merges: Merges) -> None:
         """Delete a backup's files in place, except for the images that will be merged."""
         self._forget(path)
-        for name in MANIFESTS:  # first, because older versions do not know the marker
+        # Delete the manifests first, because older releases ignore the `REMOVING` marker.
+        for name in MANIFESTS:
             remove(path / name, missing_ok=True)
         for file in [*entries_below(path)]:
             if file.is_file() and file not in merges and file.name != REMOVING:
@@ -296,7 +309,8 @@ class Pruner:
             for backup in {child.backup for child in merges.values()}:
                 stored = read_verification(backup.path)
                 stored.merged_ns |= backup.verification.merged_ns
-                with suppress(OSError):  # the images then count as modified, and are verified
+                # If this fails, the merged images count as modified, and are verified again.
+                with suppress(OSError):
                     write_verification(backup.path, stored)
 
 

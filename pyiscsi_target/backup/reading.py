@@ -43,8 +43,10 @@ from .destination import Image
 from .manifest import Check, add_range
 from .output_file import drop_cache
 
-_AHEAD_BLOCKS = 32  # each takes at most twice its size in the page cache, however long the chain is
-_HINT_BYTES = 128 << 10  # Linux may ignore the rest of a longer hint
+# How many blocks are read ahead. Each takes at most twice its size in the page cache, however long
+# the chain is.
+_AHEAD_BLOCKS = 32
+_HINT_BYTES = 128 << 10  # the size of a readahead hint; Linux may ignore the rest of a longer one
 
 
 def open_backup_image(image: Image) -> BackingStore:
@@ -86,7 +88,7 @@ async def read_image(
     """Yield the blocks of an image that may have data, and record all damage in `check`.
 
     Damaged chunks are yielded as they are, or as zeroes if they cannot be read. With a
-    `verified_parent`, only those chunks are read that the parent's result does not settle.
+    `verified_parent`, the chunks that the image inherits intact from that parent are skipped.
     Raises StorageError if another process is changing the image (BUSY), or if this process may not
     read it (READ_ONLY).
     """
@@ -109,7 +111,8 @@ async def read_image(
             raise
         _require_readable_parents(image)
         check.damaged = [(0, image.entry.size_bytes)]
-        check.problem = error.diagnosis  # without advice, because nothing may change a backup
+        # Omit the error's advice on repairing the image, because nothing may change a backup.
+        check.problem = error.diagnosis
 
 
 def _require_readable_parents(image: Image) -> None:
@@ -141,11 +144,15 @@ def _reports_holes(path: Path) -> bool:
 
 
 async def _select(image: Image, store: BackingStore, parent: Image | None) -> DirtyBitmap:
-    """Return the chunks that have data, or should have, and that `parent` does not vouch for."""
+    """Return the chunks to verify: those that have data, or should have according to the checksums.
+
+    If `parent` has been verified, the chunks that the image inherits intact from it are left out.
+    """
     selected, size_bytes = DirtyBitmap(), image.entry.size_bytes
     end_bytes = min(size_bytes, store.size_bytes)
     if parent is None:
-        # Data in place of a hole is damage too, but finding it must not mean reading all holes.
+        # Data where the checksums expect zeroes is damage too. Look for it only if the holes can be
+        # skipped, or if the checksum file cannot tell where the data is.
         if (
             isinstance(store, BlockImage)
             or _reports_holes(image.path)
@@ -227,7 +234,10 @@ async def _read_ahead(store: BackingStore | None, blocks: Sequence[int]) -> None
 
 
 async def _hint_block(image: BlockImage, fd: int, block: int, missing: int) -> int:
-    """Read ahead those missing chunks of a block that an image has, and return the others."""
+    """Start reading ahead the chunks of a block that are `missing` and that this image holds.
+
+    Returns the mask of the chunks that are still missing.
+    """
     block_start = block * BLOCK_BYTES
     block_end = min(block_start + BLOCK_BYTES, image.size_bytes)
     async for offset, piece in image.own_pieces(block_start, block_end):
@@ -235,7 +245,8 @@ async def _hint_block(image: BlockImage, fd: int, block: int, missing: int) -> i
         visible = own & missing
         missing ^= visible
         if visible and piece.source is Source.FILE:
-            # `read_fragmented` also reads the hidden chunks of the last image that it needs.
+            # If this image supplies the last missing chunks, `read_fragmented` also reads the
+            # chunks that its children hide, so include those.
             for start, end in runs(visible if missing else own):
                 for at in range(start, end, _HINT_BYTES):
                     at_bytes = piece.at_bytes + block_start + at - offset
@@ -262,7 +273,7 @@ async def _read_range(store: BackingStore, offset_bytes: int, into: memoryview) 
 
 
 def file_digest(content: bytes) -> str:
-    """Return the digest that the first manifest format has for a small file."""
+    """Return the digest of a config, secret or state file in the first manifest format."""
     digest = sha256()
     for offset in range(0, len(content), BLOCK_BYTES):
         if any(block := content[offset : offset + BLOCK_BYTES]):

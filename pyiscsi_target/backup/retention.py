@@ -12,9 +12,9 @@ from .destination import Backup, Image
 
 
 def copies_by_identity(backups: Iterable[Backup]) -> list[list[Image]]:
-    """Return the images of each disk, in the order of `backups`, except for released ones.
+    """Group the backups' images by disk, in order, leaving out those released from retention.
 
-    An image whose identity is unknown may be the only copy of its disk, so it counts as that.
+    An image whose identity is unknown gets its own list, because it may be its disk's only copy.
     """
     found: dict[object, list[Image]] = {}
     for backup in backups:
@@ -50,7 +50,10 @@ def expired(
 def last_copies_of_secrets(
     backups: Sequence[Backup], missing: Mapping[str, str] | None = None
 ) -> dict[Path, Backup]:
-    """Return the newest copy of each `missing` secret, by default those that the newest lacks."""
+    """Return the path and the backup of the newest copy of each `missing` secret.
+
+    By default, the missing secrets are those that the newest backup lacks.
+    """
     manifests = [(backup, backup.manifest) for backup in backups if backup.manifest is not None]
     if missing is None:
         missing = manifests[0][1].missing_secrets if manifests else {}

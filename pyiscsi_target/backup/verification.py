@@ -31,7 +31,9 @@ from .reading import file_digest, has_all_records, open_backup_image, parent_of,
 Inform = Callable[[int, str], None]
 """Receives a message for the operator, with its `logging` level."""
 
-_RECORD_EVERY_S = 10.0  # a backup has one record for all disks, so writing it for each is quadratic
+# How often results are saved. One file has the results for all disks of a backup, so saving it
+# after each disk would take quadratic time.
+_RECORD_EVERY_S = 10.0
 
 
 def verify_images(
@@ -66,7 +68,8 @@ async def _verify(
                 unrecorded, record_s = [], time.monotonic() + _RECORD_EVERY_S
             check, parent = Check(time_s=time_s), None
             if image.entry.format == "vhdx":
-                with suppress(StorageError):  # reading it reports the same error
+                # Ignore the error here, because `read_image` reports it.
+                with suppress(StorageError):
                     parent = verified.get(parent_of(image.path))
             async for _ in read_image(image, check, parent, part):
                 pass
@@ -79,7 +82,10 @@ async def _verify(
 
 
 def _bytes_to_read(images: Iterable[Image], parents: Iterable[Image]) -> Iterator[int]:
-    """Yield an estimate for each image. After the first of a VHDX chain, only changes are read."""
+    """Yield an estimate of how much data the verification of each image reads.
+
+    After the first image of a VHDX chain, only the changes are read.
+    """
     chains = {(image.disk, image.entry.family) for image in parents}
     for image in images:
         chain = image.disk, image.entry.family
@@ -91,7 +97,7 @@ def _bytes_to_read(images: Iterable[Image], parents: Iterable[Image]) -> Iterato
 
 
 def record(image: Image, check: Check, inform: Inform) -> None:
-    """Store the result for an image. Warns if that fails and there is damage to remember."""
+    """Save an image's verification result. Warns if the result shows damage and cannot be saved."""
     image.backup.verification.disks[image.disk] = check
     _store([image], inform)
 
@@ -116,11 +122,12 @@ def _store(images: Iterable[Image], inform: Inform) -> None:
 def recheck(
     images: Sequence[Image], due: Collection[Image], inform: Inform, progress: Progress
 ) -> list[Image]:
-    """Verify the doubtful images of one disk, newest first. Returns those newly found damaged.
+    """Verify those of a disk's images that may be damaged, and return the newly damaged ones.
 
-    An image is doubtful if it is `due`, was modified or has lost a parent, or if it may share
-    damage that was found in its family since. The newest one is also checked for what its successor
-    will need. Raises StorageError; see `read_image`.
+    `images` are ordered newest first. An image is verified if it is `due`, was modified or has lost
+    a parent, or if damage has since been found in an image that it may share data with. The newest
+    image is also checked for whether the next backup can build on it. Raises StorageError; see
+    `read_image`.
     """
     images = [images[0], *(image for image in images[1:] if not image.why_denied())]
     good, chains = [image for image in images if image.is_good], Chains()
@@ -158,7 +165,7 @@ def _can_be_base(image: Image) -> bool:
 
 
 def changed_files(backup: Backup) -> Iterator[str]:
-    """Yield the names of the small files, and of the manifest's copies, that have changed."""
+    """Yield the names of a backup's config, secret, state and manifest files that have changed."""
     manifest = backup.manifest
     assert manifest is not None
     for name in (*manifest.files, *manifest.file_digests):

@@ -52,15 +52,20 @@ from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
 from .portable import persistent_disks, portable_config, portable_jobs, portable_state
 
-MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
-CHECK_DAYS = 7  # between complete reads of a disk, and between verifications of its shared data
+MAX_CHAIN = 32  # the most VHDX images in one chain; after that, a new full image is written
+# The days between complete reads of a disk, and between verifications of the data that its backups
+# share.
+CHECK_DAYS = 7
 
-_HEADER_BYTES = 8 << 20  # what even the smallest image may take, with its share of the small files
+# The space allowed for each image's headers, and for its share of the config and state files.
+_HEADER_BYTES = 8 << 20
 _DATA_PER_CHECKSUM_BYTE = 1000
 _SIZE_PER_BAT_BYTE = 1 << 17  # 8 bytes for each block
 _SIZE_PER_BITMAP_BYTE = 4096  # a bit for each sector
 _DAY_S = 86400
-_EARLY_S = 7200  # a nightly job starts at slightly different times, and clocks change by an hour
+# A periodic check may run this much early, because a nightly job starts at slightly different
+# times, and clocks change by an hour.
+_EARLY_S = 7200
 
 
 @dataclass
@@ -73,16 +78,18 @@ class Job:
     file_system: FileSystem
     earlier: list[Backup]  # newest first
     format: BackupFormat
-    selected: Collection[str] = ()  # empty: all disks
+    selected: Collection[str] = ()  # the disks to back up; empty means all
     check_days: int = CHECK_DAYS
     bases: dict[str, Image] = field(default_factory=dict)
-    why_no_base: dict[str, str] = field(default_factory=dict)  # for disks with earlier images
-    unverified: set[str] = field(default_factory=set)  # disks whose images are locked by a writer
+    # For each disk that has earlier images but cannot build on them, the reason why.
+    why_no_base: dict[str, str] = field(default_factory=dict)
+    # The disks whose earlier images could not be verified, for example because of a lock.
+    unverified: set[str] = field(default_factory=set)
     id: str = field(default_factory=lambda: secrets.token_hex(8))
 
     @property
     def destination_id(self) -> str:
-        """What identifies the destination, even if another drive is mounted at the same path."""
+        """The ID of the destination, which tells apart drives that are mounted at the same path."""
         manifests = (backup.manifest for backup in self.earlier)
         return next(
             (manifest.destination for manifest in manifests if manifest and manifest.destination),
@@ -102,11 +109,11 @@ class Job:
         return self.file_system.has_holes
 
     def is_due(self, last_s: float) -> bool:
-        """Return whether a periodic check is due. It is also if the clock has been set back."""
+        """Return whether a check that last ran at `last_s` is due, or the clock was set back."""
         return not -_EARLY_S < time.time() - last_s < self.check_days * _DAY_S - _EARLY_S
 
     def due_images(self, images: Sequence[Image]) -> list[Image]:
-        """Return those of a disk's images, newest first, whose periodic verification is due.
+        """Given one disk's images, newest first, return those due for periodic verification.
 
         Verifying a whole VHDX chain costs little more than verifying its newest image.
         """
@@ -118,9 +125,10 @@ class Job:
         return [image for image in images if image.entry.family == newest.entry.family]
 
     def choose_bases(self, seeds: Mapping[str, str]) -> None:
-        """Build on the newest image of each disk, unless it is damaged or its chain is full.
+        """Choose the image that each disk builds on: its newest, unless that is unsuitable.
 
-        `seeds` are the identities of the disks, because that image may be of another disk.
+        For example, that image may be damaged, or its chain may be full. It may also be of another
+        disk with the same name, which the disks' `seeds` reveal.
         """
         if not self.is_incremental:
             return
@@ -184,10 +192,10 @@ class Job:
         return total_bytes + max(merged, default=0)
 
     def _most_metadata_bytes(self, disk: PointInTimeDisk, data_bytes: int) -> int:
-        """Return a bound for the checksums and the tables of an image that stores this much."""
+        """Return the most space that checksums and tables take, for an image of `data_bytes`."""
         base = self.base_for(disk)
         checked_bytes = data_bytes
-        if base is not None:  # its checksums also cover the data that it shares
+        if base is not None:  # the checksum file also covers the data in the base image
             checked_bytes += base.data_bytes
         most_bytes = _HEADER_BYTES + checked_bytes // _DATA_PER_CHECKSUM_BYTE
         if self.format == "vhdx" and not self.is_sparse:
@@ -246,9 +254,10 @@ def remembered_format(backups: Sequence[Backup]) -> BackupFormat:
 def write_backup(
     job: Job, served: PointInTime, skipped: Mapping[str, str], progress: Progress
 ) -> Backup:
-    """Write a backup of all disks that can be read. `skipped` has the reasons for known others.
+    """Write a backup of all disks that can be read.
 
-    The destination must be locked. Raises ExpectedError and OSError, and then leaves nothing.
+    `skipped` has the disks that were left out beforehand, with the reasons. The destination must be
+    locked. Raises ExpectedError and OSError, and then leaves nothing behind.
     """
     _require_usable_names([disk.name for disk in served.disks])
     missing, disks = {**served.not_ready, **skipped}, {}
@@ -346,7 +355,7 @@ def _untracked(written: Written, tracked: DirtyBitmap, size_bytes: int) -> Range
 
 
 def require_some_disk(disks: Collection[str], missing: Mapping[str, str]) -> None:
-    """Raise StorageError if no disk is left, because such a backup would only displace others."""
+    """Raise StorageError if all disks are missing, as an empty backup would displace good ones."""
     if missing and not disks:
         reasons = "; ".join(f'disk "{name}": {why}' for name, why in missing.items())
         raise StorageError(StorageFault.INVALID, f"no disk can be backed up: {reasons}")
@@ -357,9 +366,9 @@ class SmallFiles:
     """The config, the secrets and the state, by their names in a backup."""
 
     contents: dict[str, bytes] = field(default_factory=dict)
-    secrets: dict[str, str] = field(default_factory=dict)  # see `Manifest`
+    secrets: dict[str, str] = field(default_factory=dict)  # the original path of each secret file
     problems: dict[str, str] = field(default_factory=dict)  # why `contents` lacks a secret
-    omitted: list[OmittedKey] = field(default_factory=list)  # from the config
+    omitted: list[OmittedKey] = field(default_factory=list)  # the keys removed from the config
 
     @property
     def missing_secrets(self) -> dict[str, str]:
@@ -367,7 +376,7 @@ class SmallFiles:
 
 
 def small_files(job: Job, served: PointInTime) -> SmallFiles:
-    """Collect the small files, except for the secrets that cannot be used. Raises OSError."""
+    """Collect the config, the state and the usable secrets for a backup. Raises OSError."""
     config = portable_config(served.config_text, job.config_file, job.config, served.disks)
     unusable = {use.secret.path: use.secret.problem for use in unusable_secrets(job.config)}
     files = SmallFiles({CONFIG: config.text.encode()}, omitted=config.omitted)
@@ -378,7 +387,8 @@ def small_files(job: Job, served: PointInTime) -> SmallFiles:
         else:
             files.contents[name] = path.read_bytes()
     for name, document in portable_state(served.state).items():
-        files.contents[f"{STATE}/{name}.json"] = encode(1, document)  # a server adds the copy
+        # Only one of a state document's two files is stored. A restored server writes the other.
+        files.contents[f"{STATE}/{name}.json"] = encode(1, document)
     return files
 
 
@@ -389,5 +399,5 @@ def _write_small_files(directory: Path, job: Job, served: PointInTime) -> SmallF
     files = small_files(job, served)
     for name, content in files.contents.items():
         write_private(directory / name, content)
-    load_config(directory / CONFIG)  # a restored server must be able to use it
+    load_config(directory / CONFIG)  # check that a restored server will be able to load the config
     return files

@@ -1,8 +1,21 @@
 """Restoring: choosing a backup, reading it even if it is damaged, and creating a server from it.
 
-`selection` finds the copies of a disk by its identity, and `recovery` reads them. `in_place` writes
-one over a served disk (see `admin.handlers.restore`), and `extraction` writes one to a new image.
+A restore uses a disk's newest intact copy in the one destination or backup that the user specifies.
+Copies in other destinations only cause a warning or a question. A damaged copy counts as intact if
+all of its data can be recovered, and is otherwise used only with `--damaged`. Half of this choice
+is made in this package:
 
-When a server is recovered, some of its images may have survived. `facts` collects every file that
-may be one, and `decision` chooses the source of each disk, or a question for the user.
+- `selection` lists a disk's copies, newest first: those with its seed, and then its namesakes.
+- `recovery` reads a copy, and so finds out whether it is intact.
+- `decision` chooses between the copy and a lost server's surviving images, which `facts` collects.
+- `server` restores a server into a new directory, from the newest complete and intact backup.
+
+The other half is in `admin/actions/backups/`:
+
+- `recovery_plan.py` has the table that picks one of the listed copies.
+- `restore_existing.py` picks the copy for a disk that is still in the config.
+- `identity_match.py` decides whether a namesake's copy may overwrite that disk.
+
+`in_place` then writes the copy over a served disk (see `admin.handlers.restore`), or `extraction`
+writes it to a new image.
 """

@@ -58,7 +58,8 @@ def write_config(
     for name in manifest.files:
         write_private(new / name, manifest.content_of(name))
     for name in manifest.file_digests:
-        with suppress(FileNotFoundError):  # it is reported as changed
+        # A missing file is skipped here, because it has already been reported as changed.
+        with suppress(FileNotFoundError):
             write_private(new / name, read_small(backup.path / name))
     if manifest.files:
         for name in changed_files(backup):
@@ -110,7 +111,7 @@ def _adapt_config(
     if left_out := _restore_omitted(tables, backup, formats):
         inform(logging.WARNING, f"These settings are left out: {', '.join(left_out)}")
     if as_copy:
-        set_web(document, "off")  # the old server has its port
+        set_web(document, "off")  # the original server still uses the web UI's port
         remove_keys(document["server"], keys_with(Trait.UNIQUE, ServerConfig))
         remove_keys(document, keys_with(Trait.UNIQUE, Config))
         for table in tables.values():
@@ -125,7 +126,10 @@ def _adapt_config(
 def _restore_omitted(
     tables: Mapping[str, Any], backup: Backup, formats: Mapping[str, ImageFormat]
 ) -> list[str]:
-    """Give the disks those keys of the manifest that suit their images. Returns the others."""
+    """Add the config keys that only the manifest has to those disks whose new images support them.
+
+    Returns the names of the keys that are left out.
+    """
     assert backup.manifest is not None
     not_raw = [name for name in tables if formats.get(name) not in (None, ImageFormat.RAW)]
     keys = keys_with(Trait.NOT_FOR_RAW, DiskConfig)
@@ -141,10 +145,11 @@ def _restore_omitted(
 
 
 def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[str]:
-    """Return the portals to use without --portal. Empty: those of the config."""
+    """Return the portals to use without --portal, or an empty list to keep those of the config."""
     old = config.server.portals
     hosts = dict.fromkeys(portal.host for portal in old if has_address(portal.host))
-    if as_copy:  # a copy must not be reachable from more networks than its original
+    # Keep the original's addresses, so that the copy is not reachable from more networks.
+    if as_copy:
         port = _COPY_PORT
         while any(portal.port == port for portal in old):
             port += 1
@@ -167,5 +172,5 @@ def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[s
 
 
 def _name_of_copy(target: str) -> str:
-    """Return a new target name. With the old one, hosts would treat both targets as one."""
+    """Return the target name for a copied server, so that hosts do not take it for the original."""
     return f"{target if target.startswith('iqn.') else f'{_NAMING_AUTHORITY}:{target}'}-copy"

@@ -18,8 +18,9 @@ or, if there is no image, after the copy in the backup. The first row that appli
     none     another destination has a newer copy         ask: NEWER_COPY
     none                                                  restore the copy
 
-The first two rows never ask, so every question has an answer that ends it. `facts` collects the
-input, and `admin.actions.backups.recovery_messages` explains the output.
+The "answer" is what the user chose with `--use`. The first two rows never ask, so the user can
+settle every question. `facts` collects the input, and `admin.actions.backups.recovery_messages`
+explains the output.
 """
 
 from collections.abc import Sequence
@@ -32,26 +33,34 @@ from ...storage.formats import ImageFormat
 
 
 class Evidence(IntEnum):
-    """What connects a survivor with a disk, from the weakest to the strongest."""
+    """What connects a surviving file with a disk, from the weakest evidence to the strongest."""
 
-    SIZE = auto()  # nothing accounts for it, and it is large enough
-    LIKENESS = auto()  # it has the image's name elsewhere or with another suffix, or its disk ID
-    PLACE = auto()  # it is at the image's path, or has its name in a permitted directory
-    BACKED_UP = auto()  # the backup has its file mark, or that of one of its snapshots
-    SERVED = auto()  # the surviving state has its file mark
+    # The file belongs to no known disk, and is large enough to be this one.
+    SIZE = auto()
+    # The file has the image's name in another directory or with another suffix, has its virtual
+    # disk ID, or is a snapshot of it.
+    LIKENESS = auto()
+    # The file is at the image's old path, or has its name in a permitted directory.
+    PLACE = auto()
+    # The backup recorded this file's mark for the disk, or one of the file's snapshots has a mark
+    # that the backup or the surviving state recorded for the disk.
+    BACKED_UP = auto()
+    # The surviving state recorded this file's mark as that of the image that it last served.
+    SERVED = auto()
 
 
 class Doubt(Enum):
-    """Why a survivor is not simply kept."""
+    """Why a surviving image is not kept without asking the user."""
 
     UNPROVEN = auto()  # no file mark is recorded for it, so it may be an old copy
     OTHER_DISK_ID = auto()
-    OTHER_WWN = auto()  # the state knows it as another disk
+    OTHER_WWN = auto()  # the state directory records the file as another disk's image
     SMALLER = auto()
     OLDER = auto()
     UNREADABLE = auto()
     PARTLY_RESTORED = auto()
-    # The answer `image` does not apply to the following.
+    # With the doubts below, `--use DISK=image` cannot keep the survivor.
+    # The user must name its path.
     UNKNOWN = auto()  # it may just as well be a disk that was added after the backup
     SNAPSHOT = auto()
     NOT_PERMITTED = auto()
@@ -79,14 +88,15 @@ class Survivor:
     evidence: Evidence
     doubt: Doubt | None = None
     detail: str = ""  # the error, the other disk or the mount point that the doubt refers to
-    parent_folders: Sequence[Path] = ()  # the other directories that a snapshot's chain is in
+    # For a snapshot: the other directories that hold its parents.
+    parent_folders: Sequence[Path] = ()
     mark: str | None = None
     created_s: float | None = None
     modified_s: float | None = None
 
     @property
     def is_usable(self) -> bool:
-        """Whether it may be served although the user has not specified its path."""
+        """Whether this survivor may be kept even if the user has not specified its path."""
         return self.doubt not in _UNUSABLE
 
     def may_be_newer_than(self, time_s: float | None) -> bool:
@@ -99,8 +109,8 @@ class DiskFacts:
 
     survivors: Sequence[Survivor]
     copy_s: float | None  # the time of the copy that would be restored, if there is one
-    elsewhere_s: float | None = None  # that of the newest copy in another destination
-    directory: Path | None = None  # the one that the user has selected for the disk
+    elsewhere_s: float | None = None  # the time of the newest copy in another destination
+    directory: Path | None = None  # the directory that the user has selected for the disk
     is_read_only: bool = False
 
     @property
@@ -109,7 +119,7 @@ class DiskFacts:
 
 
 class Use(StrEnum):
-    """The answers other than a path."""
+    """The user's choice of a disk's source, if not a path: its surviving image, or the backup."""
 
     IMAGE = "image"
     BACKUP = "backup"
@@ -125,15 +135,20 @@ class Question(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Ask the `question`. Without one, keep the `image`, and without that, restore the copy."""
+    """The decision for one disk.
+
+    If there is a `question`, the user must answer it. Otherwise, the surviving `image` is kept, or
+    if that is None, the disk is restored from the backup.
+    """
 
     image: Survivor | None = None
-    others: Sequence[Survivor] = ()  # those that may have newer data, the most likely one first
+    # Other survivors that may have newer data, the most likely one first.
+    others: Sequence[Survivor] = ()
     question: Question | None = None
 
 
 def decide(facts: DiskFacts, answer: Use | Survivor | None = None) -> Verdict:
-    """Apply the table above to one disk."""
+    """Decide where a disk's data comes from, according to the table in the module's docstring."""
     contenders = _contenders(facts)
     if isinstance(answer, Survivor):
         return Verdict(answer, _rivals(answer, contenders, facts))
@@ -162,9 +177,10 @@ def decide(facts: DiskFacts, answer: Use | Survivor | None = None) -> Verdict:
 
 
 def _contenders(facts: DiskFacts) -> list[Survivor]:
-    """Return the survivors that the copy does not rule out, the most likely one first.
+    """Return the survivors that may be newer than the backup's copy, the most likely image first.
 
-    A time alone does not rule out a file in the image's own place, because clocks can be wrong.
+    A file with `Evidence.PLACE` or better is included even if it seems older, because clocks can be
+    wrong.
     """
     contenders = [
         survivor
@@ -195,7 +211,8 @@ def _may_have_replaced(image: Survivor, other: Survivor, facts: DiskFacts) -> bo
         return False
     if other.created_s is None or other.modified_s is None or image.modified_s is None:
         return True
-    # Two disks are in use side by side for most of the time, but a copy overlaps only briefly.
+    # If `other` is a separate disk, both files were in use together for most of its life. If it is
+    # a copy that replaced `image`, they overlapped only briefly.
     together_s = image.modified_s - other.created_s
     alone_s = other.modified_s - image.modified_s
     return alone_s >= together_s

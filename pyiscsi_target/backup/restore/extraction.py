@@ -32,12 +32,12 @@ from ..verification import Inform, record
 from .recovery import Content
 
 _TABLES_BYTES = 5 << 20  # the headers, log and tables of a VHDX of up to 8 TiB
-_CHECK_PERCENT = 25  # of the progress, for reading a new image back
+_CHECK_PERCENT = 25  # the share of the progress bar for reading a new image back
 _AHEAD_BYTES_MAX = {ImageFormat.VHD: LARGEST_BATCH_BYTES, ImageFormat.VHDX: GROWTH_BYTES_MAX}
 
 
 def usual_format(image: Image, original_format: bool) -> ImageFormat:
-    """Return the format that a copy is restored in, if it fits."""
+    """Return the format that a copy is restored in, unless a raw image would not fit."""
     return ImageFormat[image.entry.original_format.upper() if original_format else "RAW"]
 
 
@@ -53,7 +53,7 @@ def new_images(
 
     Raises ExpectedError.
     """
-    # Without sparse files, each raw image takes space from the next.
+    # Without sparse files, each raw image reduces the space that is left for the next one.
     taken_bytes = space.reserves.get(file_system.device, 0)
     for image in images:
         entry, image_format = image.entry, usual_format(image, original_format)
@@ -87,7 +87,8 @@ def require_space(
     """Raise StorageError if these images cannot all fit, and warn if they may not. Blocking."""
     need_bytes = sum(new.fixed_bytes for _, new in copies if new.kind is ImageKind.FIXED)
     space.require(need_bytes, is_data=False)
-    ahead_bytes = 0  # a VHD or VHDX file grows ahead of its blocks, until it is closed
+    # The most space that a VHD or VHDX file allocates in advance, until it is closed.
+    ahead_bytes = 0
     sparse = []
     for image, new in copies:
         if new.kind is ImageKind.FIXED:
@@ -101,14 +102,16 @@ def require_space(
             need_bytes += blocks_bytes
             ahead_bytes = max(ahead_bytes, min(blocks_bytes, _AHEAD_BYTES_MAX[new.format]))
     overhead_bytes = len(copies) * _TABLES_BYTES + ahead_bytes
-    # Counting takes a while for large disks, and is needless if even whole records fit.
+    # Counting the chunks with data is slow for large disks, so skip it if their whole blocks fit.
     records_bytes = sum(image.entry.records for image in sparse) * BLOCK_BYTES
     if need_bytes + records_bytes + overhead_bytes <= space.spare_bytes():
         return
     for image in sparse:
         for _, digests in read_records(image.path, image.entry.size_bytes):
             need_bytes += BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES
-    space.require(need_bytes)  # it lets a share pass, which may have holes that it does not report
+    # On a network share, which may have holes that it does not report, this check passes
+    # unless the share is full.
+    space.require(need_bytes)
     if warning := space.warning(need_bytes + overhead_bytes):
         inform(logging.WARNING, warning)
 
@@ -140,7 +143,10 @@ def extracted(
     *,
     owner: Path | None = None,
 ) -> Iterator[Content]:
-    """Copy an image to a `new_image`, and record any damage. Raises StorageError."""
+    """Copy a backup `image` to a new image, and record any damage. Raises StorageError.
+
+    The new image appears at `path` when the block ends.
+    """
     content = Content(image)
     with new_image(path, wanted, owner=owner, space=space) as temporary:
         if not asyncio.run(_copy(content, temporary, wanted, space, progress)):
@@ -152,7 +158,7 @@ def extracted(
 async def _copy(
     content: Content, file: Path, wanted: NewImage, space: SpacePlan, progress: Progress
 ) -> bool:
-    """Write the chunks that are not zero, and return whether the medium returns the same data."""
+    """Write a copy's nonzero chunks to `file`, and return whether they read back correctly."""
     size_bytes = content.image.entry.size_bytes
     data_bytes = content.image.data_bytes
     check_bytes = data_bytes * _CHECK_PERCENT // 100

@@ -1,9 +1,9 @@
 """Collects the input of `decision`: which surviving files may be the image of which disk.
 
-A file is connected with a disk by its file mark, its place, its name or its virtual disk ID. If it
-is connected with none, and is neither a snapshot, a parent nor a disk that the state knows, then
-nothing accounts for it, and it may be any disk that it is large enough for. The format of a file is
-taken from the records or its name, never from data that a host may have written.
+A file is connected with a disk by its file mark, its path, its name or its virtual disk ID. A file
+is unaccounted for if it is connected with no disk, and is not a snapshot, a parent or an image that
+the state knows. Such a file may be the image of any disk that it is large enough for. The format of
+a file is taken from the records or its name, never from data that a host may have written.
 """
 
 import os
@@ -57,15 +57,15 @@ class _File:
 
     @property
     def image(self) -> Path:
-        """Its own path, or that of the image whose snapshot it is."""
+        """The file's own path or, if it is a snapshot, the path of the image that it belongs to."""
         return self.snapshot_of or self.path
 
 
 class Survey:
-    """What has survived of `disks`. Everything here blocks, and nothing changes an image.
+    """A search for the surviving images of `disks`. All methods block, and none changes an image.
 
-    `roots` are the resolved directories that permit images. `taken` has the resolved paths that
-    the user or the config has already assigned to a disk. Raises StateError.
+    `roots` are the resolved directories whose images may be used. `taken` has the resolved paths
+    that the user or the config has already assigned to a disk. Raises StateError.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Survey:
         self._taken = taken
         self._names = {former.name for former in disks.values()}
         self._marks = {mark for former in disks.values() for mark in former.marks}
-        # The state is trusted, so its images are permitted wherever they are.
+        # The state directory is trusted, so the images that it records may be in any directory.
         self._recorded = {image.path.resolve() for image in recorded_images(state.directory)}
         self.search = search(roots)
 
@@ -125,7 +125,7 @@ class Survey:
         return _File(path, origin, _disk_bytes(path), created_s, parent_of(path), snapshot_of)
 
     def _accounted_for(self, files: Collection[_File]) -> set[_File]:
-        """Return the files that have an explanation other than being a lost disk's newest data."""
+        """Return the files whose purpose is known: snapshots, parents and other disks' images."""
         paths = {file.path for file in files}
         parents = {file.parent.resolve() for file in files if file.parent}
         other_disks = self._state.other_marks({former.seed for former in self._disks.values()})
@@ -141,12 +141,13 @@ class Survey:
     def _connect(
         self, former: FormerImage, index: Mapping[str, list[_File]], accounted: Collection[_File]
     ) -> dict[_File, Evidence]:
-        """Return the files that more than their size connects with a disk."""
+        """Return the evidence for each file that matches a disk by name, mark or disk ID."""
         connected = {}
         for key in (Path(former.name).stem, *former.marks):
             for file in index.get(key, ()):
                 connected[file] = self._evidence(former, file)
-        # The children of a golden image share its ID, so that counts only as a last resort.
+        # Match by virtual disk ID only as a last resort, because a golden image's children share
+        # it.
         if former.disk_id and max(connected.values(), default=0) < Evidence.PLACE:
             connected |= dict.fromkeys(index.get(former.disk_id, ()), Evidence.LIKENESS)
         return {
@@ -173,7 +174,7 @@ class Survey:
         return path.parent in self._roots or path in self._recorded
 
     def survivors(self, disk: str) -> list[Survivor]:
-        """Return whatever may be the image of a disk. The usable ones are not `examined` yet."""
+        """Return everything that may be a disk's image. `examined` checks the usable ones."""
         former = self._disks[disk]
         files = dict(self._connected[disk])
         for file in self._unknown:
@@ -212,7 +213,10 @@ class Survey:
         )
 
     def _at_old_paths(self, former: FormerImage) -> Iterator[Survivor]:
-        """Yield what is where the image was. It is not opened, because a backup is not trusted."""
+        """Yield the files or devices at the image's old paths.
+
+        They are not opened, because the paths come from a backup, which is not trusted.
+        """
         for path in former.locations(self._config_directory):
             if not former.may_be_at(path) or is_announced(path, self._state.directory):
                 continue
@@ -228,7 +232,7 @@ class Survey:
                 yield replace(survivor, path=real_path, doubt=Doubt.NOT_PERMITTED)
 
     def _out_of_reach(self, former: FormerImage) -> Iterator[Survivor]:
-        """Yield the image if it may still exist where it cannot be seen."""
+        """Yield the old image if it may still exist on an unmounted drive or in Ceph."""
         image = Survivor(Path(former.path), former.format, Evidence.PLACE)
         if os.path.isabs(former.path) and (point := missing_mount(image.path)):
             yield replace(image, doubt=Doubt.UNMOUNTED, detail=str(point))
@@ -243,9 +247,13 @@ class Survey:
         return _describe(former, path)
 
     def examined(self, disk: str, survivor: Survivor, progress: Progress | None) -> Survivor:
-        """Open a usable survivor, and return it with any doubt. For `progress`, see `examine`."""
+        """Open a usable survivor, and return it with any doubt that is found.
+
+        If `progress` is None, its data is not compared with the backup.
+        """
         former = self._disks[disk]
-        if is_in_ceph(str(survivor.path)):  # its state is in its pool
+        # A Ceph image keeps its state in its pool, so the checks below do not apply.
+        if is_in_ceph(str(survivor.path)):
             return survivor
         name = self._state.name_of(former.seed, survivor)
         if name is not None and former.seed not in (None, self._state.records[name].seed):

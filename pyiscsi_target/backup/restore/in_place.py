@@ -23,27 +23,31 @@ from ...storage.vhdx.disk import VhdxDisk
 from ...util.rounding import div_round_up
 from ...util.threads import run_in_thread
 
-_COMPARED_BYTES = 4096  # a multiple of every block size
-_EXTENTS = 1024  # per query
+_COMPARED_BYTES = 4096  # the unit of comparison; a multiple of every block size
+_EXTENTS = 1024  # the most extents to request in one query
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """The space for a disk that is a file."""
+    """The free space that is available to a disk whose image is a file."""
 
     plan: SpacePlan
-    is_allocated: bool  # completely, although some file systems report unwritten ranges as holes
+    # Whether the file is fully allocated. Some file systems still report its unwritten ranges as
+    # holes.
+    is_allocated: bool
 
 
 class Estimate:
-    """Adds up the space that `write` and `zero` would take, if called in ascending order.
+    """Adds up the space that overwriting a disk would take, without changing the disk.
 
-    The result is a lower bound: it omits metadata, and blocks that a VHD or VHDX shares.
-    Methods raise StorageError.
+    Call `write` and `zero` in ascending order. The result is a lower bound: it omits metadata, and
+    blocks that a VHD or VHDX shares. Methods raise StorageError.
     """
 
     def __init__(self, store: BackingStore, room: Room | None) -> None:
-        self.need_bytes = 0  # the peak, because space is also freed on the way
+        # The most extra space needed at any point. Zeroing frees space, so the net total may be
+        # less.
+        self.need_bytes = 0
         self._net_bytes = 0
         self._store = store
         self._raw = _raw_file_of(store)
@@ -53,9 +57,9 @@ class Estimate:
         if image is not None and image.parent is not None:
             self._child = image
         self._dense_image: BlockImage | None = None  # the image, if it allocates whole blocks
-        self._last_counted_block = -1  # of the dense image
+        self._last_counted_block = -1  # so that each block of `_dense_image` is counted only once
         self.unit_bytes = BLOCK_BYTES
-        """The most that one block of a backup can take."""
+        """The most space that restoring one block of a backup can take."""
         if image is not None and not image.has_holes:
             self._dense_image = image
             self.unit_bytes = max(BLOCK_BYTES, image.block_bytes)
@@ -98,7 +102,7 @@ class Estimate:
         return end - start - allocated_bytes
 
     async def _growth_in_blocks(self, block_bytes: int, start: int, end: int) -> int:
-        """Return the size of the missing blocks in a range, except those counted earlier."""
+        """Return the size of the unallocated blocks in a range, except those counted earlier."""
         first_block = max(start // block_bytes, self._last_counted_block + 1)
         growth_bytes = 0
         for block in range(first_block, div_round_up(end, block_bytes)):
@@ -136,14 +140,15 @@ class Estimate:
 
 
 class Overwriter(Estimate):
-    """Makes the changes, and raises OUT_OF_SPACE before they take the reserve."""
+    """Overwrites a disk, and raises OUT_OF_SPACE before that would use the drive's reserve."""
 
     def __init__(self, disk: ServedDisk, store: BackingStore, room: Room | None) -> None:
         super().__init__(store, room)
-        can_free = disk.unit.thin or store.capabilities.stays_thick  # zeroes would fill a child
+        # Deallocate even in the child of a thick disk, because zeroes would fill the child.
+        can_free = disk.unit.thin or store.capabilities.stays_thick
         self._may_deallocate = can_free and disk.config.kind != "fixed"
         self._space = room.plan if room else None
-        self._floor: SpacePlan | None = None  # see `_check_space`
+        self._floor: SpacePlan | None = None  # the limit for changes that should take no space
         self._unflushed = FlushBatch()
 
     async def write(self, offset: int, data: bytes) -> None:
@@ -163,7 +168,7 @@ class Overwriter(Estimate):
         """Make a range read as zeroes."""
         zero = self._store.deallocate if self._may_deallocate else self._store.write_zeroes
         if not self._zeroing_may_take_space:
-            await zero(start, end - start)  # which is faster than reading the range
+            await zero(start, end - start)  # zeroing all of it is faster than reading it first
             return
         async for run_start, run_end in self._nonzero_runs(start, end):
             await self._check_space()
@@ -171,13 +176,16 @@ class Overwriter(Estimate):
 
     @property
     def _zeroing_may_take_space(self) -> bool:
-        if self._child is not None:  # it must hide the data of its parent
+        if self._child is not None:  # a differencing image needs space to hide its parent's data
             return True
         is_file = self._space is not None
         return is_file and not self._may_deallocate
 
     async def _nonzero_runs(self, start: int, end: int) -> AsyncIterator[tuple[int, int]]:
-        """Yield long runs, so that an image can discard whole blocks."""
+        """Yield the (start, end) of each run of nonzero data in a range.
+
+        Adjacent runs are joined, so that an image can discard whole blocks.
+        """
         run_start = run_end = start
         async for offset, length in data_chunks(self._store, start, end):
             if not await _differences(self._store, offset, bytes(length)):
@@ -203,7 +211,7 @@ class Overwriter(Estimate):
             await self._check_space()
 
     async def _check_space(self) -> None:
-        """Check the space before a change that should take none, but may if blocks are shared."""
+        """Check the free space before a change that takes space only if its blocks are shared."""
         if self._space is None:
             return
         if self._floor is None:
@@ -212,7 +220,7 @@ class Overwriter(Estimate):
 
 
 def _floor_of(space: SpacePlan) -> SpacePlan:
-    """Return a limit that allows changes on a drive that is already below its reserve. Blocking."""
+    """Return `space`, or a laxer plan if the drive is already below its reserve. Blocking."""
     if space.spare_bytes() > 0:
         return space
     return space.temporary()
@@ -239,12 +247,15 @@ def _is_preallocated(image: BlockImage | None, room: Room | None) -> bool:
         return False
     if image is None:  # a raw file
         return True
-    # The metadata of a dynamic image can make its file as large as the disk.
+    # Check the VHDX's flag, because metadata can make even a dynamic image as large as its disk.
     return isinstance(image, VhdxDisk) and image.metadata.leave_block_allocated
 
 
 async def _differences(store: BackingStore, offset: int, data: bytes) -> list[tuple[int, int]]:
-    """Return the ranges of `data` that the disk lacks at `offset`, or all if it is unreadable."""
+    """Return the ranges of `data` that differ from the disk's content at `offset`.
+
+    If the disk cannot be read there, all of `data` counts as different.
+    """
     current = bytearray(len(data))
     try:
         await read_into(store, offset, memoryview(current))

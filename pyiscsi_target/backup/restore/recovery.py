@@ -44,17 +44,19 @@ _SECTOR_BYTES = 4096  # the unit in which a drive fails to read
 
 
 class Content:
-    """The content of one image. The results are valid once `pieces` is exhausted."""
+    """Reads the data of one backup image. The properties are valid once `pieces` is exhausted."""
 
     def __init__(self, image: Image) -> None:
         self.image = image
-        self.check = Check(time_s=time.time())  # of the image as other programs would read it
-        self._lost: Ranges | None = None  # None unless recovery has replaced `check.damaged`
+        # The damage that other programs would see, before any data is recovered.
+        self.check = Check(time_s=time.time())
+        # The ranges that could not be recovered, or None if `check.damaged` still applies.
+        self._lost: Ranges | None = None
         self._has_data = False
 
     @property
     def is_intact(self) -> bool:
-        """Whether the pieces were exactly what the disk contained."""
+        """Whether the data that was read is exactly what the disk contained."""
         return not self.problems
 
     @property
@@ -74,7 +76,7 @@ class Content:
 
     @property
     def problems(self) -> list[str]:
-        """What is wrong with the pieces."""
+        """The messages about data that is missing or damaged, even after recovery."""
         check = self.check
         if self._lost is not None:
             problem = check.problem if self._lost else None
@@ -83,7 +85,7 @@ class Content:
 
     @cached_property
     def lost_chunk(self) -> tuple[int, bytes] | None:
-        """The offset and the digest of a chunk that no image of the family contains."""
+        """The offset and digest of the first chunk that no image in the chain has, if any."""
         return (self._lost[0][0], _digest_at(self.image, self._lost[0][0])) if self._lost else None
 
     async def pieces(self, progress: Progress) -> AsyncGenerator[Piece, None]:
@@ -122,12 +124,13 @@ class Content:
 
 
 class Inspector:
-    """Remembers which images a restore has found intact, so that no damage is read twice."""
+    """Reads backup images for a restore and remembers the results, so that none is read twice."""
 
     def __init__(self, inform: Inform, progress: Progress) -> None:
         self._inform, self._progress = inform, progress
         self._contents: dict[Path, Content] = {}
-        self._losses: dict[tuple[str, str], list[Content]] = {}  # by disk and family
+        # The images that have lost data, by disk and `DiskEntry.family`.
+        self._losses: dict[tuple[str, str], list[Content]] = {}
 
     def add(self, content: Content) -> None:
         """Remember the result of reading an image."""
@@ -176,7 +179,7 @@ class Inspector:
 
 
 def _problems(image: Image, check: Check | None) -> list[str]:
-    """Return the problems of an image, with `check` in place of its recorded result."""
+    """Return an image's problems as if `check` were its recorded verification result."""
     verification = Verification(disks={image.disk: check} if check else {})
     return [*problems_of(replace(image, backup=replace(image.backup, verification=verification)))]
 
@@ -191,7 +194,7 @@ class _Recovery:
     """Repairs the blocks of one image, in ascending order."""
 
     def __init__(self, image: Image, stack: ExitStack) -> None:
-        self.position_bytes = 0  # everything before it has been dealt with
+        self.position_bytes = 0  # the blocks before this offset have been yielded
         self.lost: Ranges = []
         self._image, self._stack = image, stack
 
@@ -213,7 +216,7 @@ class _Recovery:
         return files
 
     def up_to(self, end_bytes: int, damaged: Piece | None = None) -> Iterator[Piece]:
-        """Yield the blocks that the VHDX reader has skipped, and then the `damaged` one."""
+        """Repair and yield the blocks that the VHDX reader skipped, and then `damaged`."""
         size_bytes = self._image.entry.size_bytes
         skipped_end = end_bytes if damaged is None else damaged.offset_bytes
         for block, digests in self._records.before(div_round_up(skipped_end, BLOCK_BYTES)):
@@ -223,7 +226,8 @@ class _Recovery:
             block = damaged.offset_bytes // BLOCK_BYTES
             digests = self._records.take(block)
             if digests == NO_DATA and not self.has_all_records:
-                yield damaged  # its record may be what is damaged
+                # Leave the block as it is, because the damage may be in its checksum record.
+                yield damaged
             else:
                 yield self._repair(block, digests, bytearray(damaged.data or b""))
         self.position_bytes = end_bytes
@@ -278,7 +282,7 @@ class _VhdxFile:
         self._block, self._block_start = -1, 0  # the last BAT entry that was read
 
     def read_mapped(self, block: int, start: int, length: int) -> bytes | None:
-        """Return a range of the block that its BAT entry points to, whatever its state."""
+        """Read part of a block from where its BAT entry points, whatever the entry's state."""
         if block != self._block:
             at = self._bat_start + self._geometry.index(block) * BAT_ENTRY_BYTES
             entry = int.from_bytes(self._read(at, BAT_ENTRY_BYTES), "little")
@@ -292,7 +296,7 @@ class _VhdxFile:
 
     @cached_property
     def _unmapped(self) -> dict[bytes, int]:
-        """The file offset of each chunk in such blocks, by digest."""
+        """The file offset of each chunk in the blocks that no BAT entry points to, by digest."""
         geometry, found = self._geometry, {}
         bat_end = (
             self._bat_start + replace(geometry, has_parent=False).entry_count * BAT_ENTRY_BYTES
@@ -302,7 +306,8 @@ class _VhdxFile:
             for entry in filter(None, parse_entries(self._read(at, min(MIB, bat_end - at)))):
                 if entry // MIB < len(is_mapped):
                     is_mapped[entry // MIB] = True
-        last_bytes = geometry.disk_bytes % CHUNK_BYTES  # of a disk that ends within a chunk
+        # The size of the disk's last chunk, if that is partial.
+        last_bytes = geometry.disk_bytes % CHUNK_BYTES
         last_start = (geometry.disk_bytes - last_bytes) % BLOCK_BYTES
         for number in range(div_round_up(bat_end, MIB), len(is_mapped)):
             if not is_mapped[number]:
@@ -320,7 +325,8 @@ class _VhdxFile:
                 for at in range(first, len(table) - size, size):
                     if (region := RegionEntry.unpack(table, at)).guid == BAT_REGION:
                         return region.file_offset
-        return NewDisk(self._geometry.disk_bytes, log_bytes=MIB).bat_start  # as backups write it
+        # No region table is usable, so assume that the BAT is where a backup writes it.
+        return NewDisk(self._geometry.disk_bytes, log_bytes=MIB).bat_start
 
     def _read(self, offset: int, length: int) -> bytes:
         """Return a range of the file, with zeroes for whatever cannot be read."""

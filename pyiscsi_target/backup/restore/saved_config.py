@@ -38,7 +38,7 @@ _ANY_NAME = "*"
 
 
 def _permitted_keys(hint: Any) -> Table | None:
-    """Return the permitted keys of the tables in a type. None permits the whole value."""
+    """Return a config type's restorable keys, nested by table. None permits the whole value."""
     if isinstance(hint, type) and issubclass(hint, BaseModel):
         keys = keys_reaching(Reach.RESTORED, hint)
         fields = {field.alias or name: field for name, field in hint.model_fields.items()}
@@ -61,16 +61,19 @@ class _Identity(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class SavedConfig:
-    """The permitted tables of a backup's config. Each `secret_file` is a name in the backup."""
+    """The parts of a backup's config that may be restored.
+
+    Each `secret_file` in `tables` is the name of a file in the backup.
+    """
 
     tables: Table
     config: Config  # the same tables, validated. Its paths and secrets are placeholders.
-    left_out: Mapping[KeyPath, object]  # the other keys, with their values
+    left_out: Mapping[KeyPath, object]  # the keys that may not be restored, with their values
     identities: Mapping[str, dict[str, str]]  # by disk, if they are known
 
     @classmethod
     def of(cls, backup: Backup) -> "SavedConfig":
-        """Blocking. Raises ExpectedError."""
+        """Read the config of a backup. Blocking. Raises ExpectedError."""
         file, left_out = backup.path / CONFIG, dict[KeyPath, object]()
         try:
             saved = tomllib.loads(small_file(backup, CONFIG).decode())
@@ -86,7 +89,8 @@ class SavedConfig:
                     del left_out["disks", name, "path"]
                 if not_for_raw & table.keys() and table["path"].startswith(DISKS):
                     set_image(table, name, ImageFormat.VHDX)
-                if left_out.get(("server", "moves")):  # it changes this default
+                # `server.moves` is not restored, so keep the `write_cache` default that it implied.
+                if left_out.get(("server", "moves")):
                     table.setdefault("write_cache", False)
             config, identities = config_from_text(file, tomlkit.dumps(tables)), {}
             for name, entry in records_in(state_document(backup, DOCUMENT)).items():
@@ -94,7 +98,8 @@ class SavedConfig:
                     identities[name] = _Identity(**entry.identity_keys).model_dump(
                         exclude_unset=True
                     )
-        except ConfigError as error:  # its line numbers are those of the permitted tables
+        # Drop the error's line numbers, which refer to the filtered config and not to the file.
+        except ConfigError as error:
             problems = "; ".join(f"{problem.key}: {problem.message}" for problem in error.problems)
             raise ExpectedError(f"{file}: {problems}") from error
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
@@ -160,7 +165,7 @@ def describe_missing_secret(backup: Backup, name: str, file: Path) -> str:
 
 
 def state_document(backup: Backup, name: str) -> Document | None:
-    """Return a state document of a backup, if it has that. Raises ExpectedError."""
+    """Return a state document from a backup, or None if it is not there. Raises ExpectedError."""
     manifest, file = backup.manifest, f"{STATE}/{name}.json"
     if manifest is None or (file not in manifest.files and file not in manifest.file_digests):
         return None

@@ -10,7 +10,9 @@ from ...storage.file.new_file import TEMPORARY_PREFIX, is_replacement
 from ...util.files import is_link
 from ..destination import is_backup
 
-MAX_ENTRIES = 20_000  # below each directory; its own entries are always listed
+# The most entries to search in the subdirectories of each root. A root's own entries are always
+# listed.
+MAX_ENTRIES = 20_000
 
 _SYSTEM_DIRECTORIES = ("lost+found", "System Volume Information", "$RECYCLE.BIN")
 
@@ -21,7 +23,8 @@ class Search:
 
     files: list[Path] = field(default_factory=list)
     cut_short: list[Path] = field(default_factory=list)  # directories with too many entries below
-    skipped: list[Path] = field(default_factory=list)  # unreadable, or links that lead outside
+    # Directories that cannot be read, and links that lead outside the searched directories.
+    skipped: list[Path] = field(default_factory=list)
 
 
 def search(roots: Collection[Path]) -> Search:

@@ -18,7 +18,7 @@ class Candidate:
 
     backup: Backup
     images: Sequence[Image]
-    gaps: Sequence[str]  # what it lacks, as far as that is known without reading its images
+    gaps: Sequence[str]  # what the backup lacks, as far as is known without reading its images
 
 
 def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Image]:
@@ -48,10 +48,10 @@ def own_copies(backup: Backup, config: Config, backups: Sequence[Backup]) -> dic
 
 
 def yields_identity(disk: str, records: Records, copy: Image) -> bool:
-    """Return whether a disk whose image is missing takes the identity of a copy that it gets.
+    """Return whether a disk whose image is missing adopts the identity of the restored `copy`.
 
-    It does if no host has ever read it under its own, which was generated only because the state
-    directory had none. No other disk may have the copy's identity.
+    It does if it has never been served, and its own identity was generated only because the state
+    directory had none. In addition, no disk in `records` may have the copy's identity.
     """
     record = records.get(disk)
     if record is not None and (record.was_served or not record.unconfirmed):
@@ -95,7 +95,7 @@ def _readable(source: Path, inform: Inform) -> list[Backup]:
     if not backups:
         raise UsageError(f"{source}: contains no backup")
     readable = [backup for backup in backups if backup.manifest is not None]
-    # If none is readable, the error of the oldest one is raised instead of being a warning.
+    # If no backup is readable, the oldest one's error is raised below, so do not warn about it.
     skipped = backups[: backups.index(readable[0])] if readable else backups[:-1]
     for backup in skipped:
         inform(logging.WARNING, f"A newer backup is skipped, because of an error: {backup.error}")
@@ -123,7 +123,11 @@ def _names_and_seeds(backup: Backup) -> set[str]:
 
 
 def _gaps(backup: Backup, saved: set[str]) -> Iterator[str]:
-    """A disk that was not selected is a gap only if it is among those `saved` in other backups."""
+    """Yield a message for each disk that a backup lacks, and for each file that has changed.
+
+    A disk that was not selected counts only if `saved`, the names and seeds of the disks in all
+    backups, includes it.
+    """
     assert backup.manifest is not None
     yield from (_missing(name, why) for name, why in backup.manifest.missing.items())
     seeds = backup.seeds if backup.manifest.excluded else {}
@@ -139,5 +143,6 @@ def _missing(disk: str, why: str) -> str:
 
 def _changes(backup: Backup) -> Iterator[str]:
     assert backup.manifest is not None
-    if backup.manifest.file_digests:  # newer manifests contain the originals
+    # Only the first manifest format depends on the plain files. Later ones embed their content.
+    if backup.manifest.file_digests:
         yield from (f"{name} has changed since the backup" for name in changed_files(backup))

@@ -66,10 +66,12 @@ class RestoreOptions:
     """How to restore a server."""
 
     into: Path
-    as_copy: bool = False  # with new target names and identities, to run next to the old server
-    portals: Sequence[str] = ()  # empty: the old ones, if this machine has them
+    # Give the server new target names and identities, so that it can run next to the old one.
+    as_copy: bool = False
+    # If empty, the old portals are used, provided that this machine has their addresses.
+    portals: Sequence[str] = ()
     replaces: bool = False  # an existing config may be moved away, with its state and disks
-    disks: Sequence[str] = ()  # empty: all
+    disks: Sequence[str] = ()  # the disks to restore; empty means all
     original_format: bool = False
     includes_damaged: bool = False
     dry_run: bool = False
@@ -82,7 +84,8 @@ class Restored:
     source: Candidate
     disks: Sequence[str]
     problems: Sequence[str]
-    newer_copies: Mapping[str, Path]  # by disk: a later backup that has it, but was not usable
+    # By disk: a later backup that has an intact copy of it, but could not be used as a whole.
+    newer_copies: Mapping[str, Path]
 
     @property
     def backup(self) -> Path:
@@ -92,8 +95,9 @@ class Restored:
 def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Progress) -> Restored:
     """Restore the backup `source`, or the newest complete and intact backup in that destination.
 
-    If there is none, the one with the most intact disks is restored as far as possible. A dry run
-    reads the same data, but writes no images. Raises ExpectedError, and then nothing has changed.
+    If no backup is complete and intact, the one with the most intact disks is restored as far as
+    possible. A dry run reads the same data, but writes no images. Raises ExpectedError, and then
+    nothing has changed.
     """
     candidates = candidates_in(source, options.disks, inform)
     file_system = FileSystem.probe(options.into)
@@ -134,7 +138,7 @@ def _write_small_files(
 
 
 def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterator[str]:
-    """Point out what the backup lacks, and where `backups restore-server` would not trust it."""
+    """Yield warnings about missing secrets, a program in the config, and possibly newer images."""
     assert backup.manifest is not None
     for name in backup.manifest.missing_secrets:
         yield describe_missing_secret(backup, name, options.into / name)
@@ -157,7 +161,10 @@ def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterat
 
 
 def _alternatives(candidate: Candidate, inform: Inform) -> Iterator[str]:
-    """Without a config, the known destinations are those of the old server's jobs."""
+    """Yield warnings about other copies that the user may prefer to this backup's.
+
+    There is no config, so only its own destination and those of the old server's jobs are searched.
+    """
     backup = candidate.backup
     destination = backup.path.parent
     of_jobs = job_destinations(backup)
@@ -194,7 +201,8 @@ class _ImageRestore:
                 if not self._problems(candidate) and self._write(candidate, strict=True):
                     return self._result(candidate, candidates)
                 if (problems := tuple(self._problems(candidate))) not in reported:
-                    reported.add(problems)  # a nightly partial backup is mentioned once
+                    # Report identical problems once, as for nightly partial backups.
+                    reported.add(problems)
                     for problem in problems:
                         text = f"{candidate.backup.path}: skipped, because {problem}"
                         self._inform(logging.WARNING, text)
@@ -239,9 +247,10 @@ class _ImageRestore:
     def _write(self, candidate: Candidate, *, strict: bool) -> bool:
         """Restore a candidate. With `strict`, returns False at the first damaged disk."""
         options, backup = self._options, candidate.backup
-        if not options.dry_run:  # the images of an earlier candidate need space
+        if not options.dry_run:  # free the space that an earlier attempt's images take
             remove_tree(self._new)
-        messages: list[tuple[int, str]] = []  # they matter only if this backup is the one
+        # Hold back the messages, which matter only if this backup turns out to be the one used.
+        messages: list[tuple[int, str]] = []
 
         def note(level: int, text: str) -> None:
             messages.append((level, text))
@@ -292,7 +301,10 @@ class _ImageRestore:
 
 
 def _in_the_way(options: RestoreOptions, source: Path) -> list[Path]:
-    """Return what has to be moved away. Raises ExpectedError if it must not be."""
+    """Return the existing config, state, secrets and disks that the restore must move aside.
+
+    Raises ExpectedError if they must not be moved.
+    """
     into = options.into
     found = [into / name for name in (CONFIG, STATE, SECRETS, DISKS)]
     found = [path for path in found if os.path.lexists(path)]
@@ -325,7 +337,7 @@ def _state_dirs(directory: Path) -> Iterator[Path]:
         with suppress(OSError, ValueError, RuntimeError):
             text = read_text(path, MAX_MANIFEST_BYTES)
             if path.name == CONFIG or DISKS in text or SECRETS in text:
-                # Line by line, because the rest of the file may have errors.
+                # Parse only this line, because the rest of the file may have errors.
                 for line in re.findall(r"^\s*state_dir\s*=.*", text, re.MULTILINE):
                     yield (
                         directory / Path(str(tomllib.loads(line.strip())["state_dir"])).expanduser()

@@ -47,7 +47,10 @@ class Staging:
             raise open_error(error, str(self._path)) from error
 
     def write_receipt(self, image: Path, source: Path) -> None:
-        """Record a complete copy of `source`. Without the receipt, it is only not cleaned up."""
+        """Record that `image` is a complete copy of `source`.
+
+        Failures are ignored, because a missing receipt only prevents the automatic cleanup.
+        """
         with suppress(OSError):
             write_private(self._receipt(image), os.fsencode(source))
             sync_directory(self._path)
@@ -56,7 +59,10 @@ class Staging:
         return self._path / f"copy-{file_mark(image)}-{image.stat().st_mtime_ns}"
 
     def never_served(self, used: Collection[str]) -> list[Path]:
-        """Return the images that commands have created in vain. `used` has real paths."""
+        """Return the images that a command has created, but that were never served and are unused.
+
+        `used` has the real paths of the images that are in use.
+        """
         with suppress(OSError):
             return [
                 file
@@ -86,7 +92,8 @@ class Staging:
         if self._exists():
             with suppress(ExpectedError), self.locked():
                 for image in filter(self._is_redundant, self.never_served(used)):
-                    # Without its announcement, a file in place would be taken for a survivor.
+                    # Move the file away before removing the note that marks it as newly created.
+                    # Without that note, it would be taken for a surviving image.
                     rename(image, doomed := self.unfinished / image.name)
                     take_announcement(doomed, self._state_dir)
                     deleted.append(image)

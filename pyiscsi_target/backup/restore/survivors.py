@@ -1,8 +1,8 @@
 """What is recorded about the image of a lost disk, and how a surviving file compares with that.
 
-Its name proves nothing, because the disk may have been recreated, or the file may be an old copy.
-The proof is a file mark (`storage.file.file_mark`) that the backup or the surviving state has
-recorded for the image or one of its snapshots. Whatever remains in doubt, the user decides.
+A file's name proves nothing, because the disk may have been recreated, or the file may be an old
+copy. The proof is a file mark (`storage.file.file_mark`) that the backup or the surviving state has
+recorded for the image or one of its snapshots. If a doubt remains, the user decides.
 
 `examine` finds that doubt, and `decision` then chooses between the file and the copy in the backup.
 """
@@ -42,18 +42,19 @@ class FormerImage:
     format: ImageFormat
     marks: Mapping[str, ImageFormat | None]  # the format that each recorded file was served in
     record: ImageRecord
-    copy: Image | None  # the newest one
+    copy: Image | None  # the disk's newest copy in the backups
     seed: str | None
-    served_mark: str | None  # according to a surviving state
+    served_mark: str | None  # the image's file mark, according to a surviving state directory
     config: str  # the path of the old config
 
     @classmethod
     def of(
         cls, backup: Backup, disk: str, copy: Image | None, survived: IdentityRecord | None = None
     ) -> "FormerImage":
-        """`backup` is the newest one, and `survived` is the disk's record in a surviving state.
+        """Combine what the newest `backup`, the `copy` and a surviving state know about a disk.
 
-        Where they disagree, the surviving state wins, then the state in the backup, then the copy.
+        `survived` is the disk's record in the surviving state. Where the sources disagree, that
+        record wins, then the state in the backup, then the copy.
         """
         assert backup.manifest is not None
         known = (survived, backup.records.get(disk))
@@ -72,7 +73,7 @@ class FormerImage:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the disk at its last backup, or else the least possible one."""
+        """The size of the disk at its last backup, or the minimum size if it has no backup."""
         return self.copy.entry.size_bytes if self.copy else 512
 
     @property
@@ -85,12 +86,12 @@ class FormerImage:
         return PureWindowsPath(self.path).name
 
     def locations(self, config_directory: Path) -> Iterator[Path]:
-        """Yield its old path, and the same one relative to a config that has moved."""
-        with suppress(RuntimeError):  # an unknown home directory
+        """Yield where the image may be: its old path, and its old place relative to the config."""
+        with suppress(RuntimeError):  # the path may start with an unknown home directory
             old_path = image_path(self.path, Path())
             if old_path is not None and old_path.is_absolute():
                 yield old_path
-        with suppress(ValueError):  # it was not below the old config's directory
+        with suppress(ValueError):  # the image may not have been below the config's directory
             old_config_directory = PureWindowsPath(self.config).parent
             relative = PureWindowsPath(self.path).relative_to(old_config_directory)
             yield config_directory.joinpath(*relative.parts)
@@ -105,15 +106,16 @@ class FormerImage:
         return self.record.device_identity.matches(found.device_identity)
 
     def format_at(self, path: Path, mark: str | None) -> ImageFormat:
-        """Return the format of a file that is taken for this image."""
-        if mark is not None and (recorded := self.marks.get(mark)):  # even after a rename
+        """Return the format in which to open a file that is assumed to be this image."""
+        # A recorded file keeps its format, even if it has been renamed.
+        if mark is not None and (recorded := self.marks.get(mark)):
             return recorded
         is_converted = path.suffix.lower() != Path(self.name).suffix.lower()
         return format_of(path) if is_converted else self.format
 
 
 def _served_format(record: IdentityRecord) -> ImageFormat | None:
-    if record.format is None:  # the first version did not record it
+    if record.format is None:  # the first release did not record the format
         return None
     return FORMATS.get(record.format)
 
@@ -146,15 +148,15 @@ def _recorded_marks(
 
 
 def _strong_marks(marks: Iterable[str | None]) -> frozenset[str]:
-    """Without a creation time, a mark is only an inode number, and those are reused."""
+    """Return the file marks that include a creation time. An inode number alone can be reused."""
     return frozenset(mark for mark in marks if mark and not mark.endswith("-0"))
 
 
 class SurvivingState:
-    """What the state directory knows about the lost server's disks. It wins over any backup."""
+    """What a surviving state directory knows about a lost server's disks. It overrides backups."""
 
     def __init__(self, directory: Path) -> None:
-        """Blocking. Raises StateError."""
+        """Load the identity records. Blocking. Raises StateError."""
         self.directory = directory
         self._reader = StateReader(directory)
         self.records = load_records(self._reader)
@@ -164,13 +166,14 @@ class SurvivingState:
             if not record.was_served:
                 continue
             self._names_by_seed[record.seed] = name
-            # An existing image that got a generated identity may be that of a lost disk.
+            # If an identity was generated for an existing image, the image may belong to a lost
+            # disk.
             may_replace_lost_identity = record.unconfirmed and not record.created
             if not may_replace_lost_identity:
                 self._names_by_mark[record.last_image.file] = name
 
     def name_of(self, seed: str | None, image: Survivor | None = None) -> str | None:
-        """Return the disk that was served from an image, or else the one with an identity."""
+        """Return the name of the disk served from `image`, or else of the disk with `seed`."""
         if image is not None and image.mark and image.mark in self._names_by_mark:
             return self._names_by_mark[image.mark]
         if not seed:
@@ -184,21 +187,22 @@ class SurvivingState:
         return FormerImage.of(backup, disk, copy, survived)
 
     def other_marks(self, seeds: Collection[str | None]) -> frozenset[str]:
-        """Return the file marks of the images that are known to have none of these identities."""
-        if self._names_by_seed.keys().isdisjoint(seeds):  # this state has replaced a lost one
+        """Return the file marks of the images that are known to belong to none of these `seeds`."""
+        # If the state knows none of the seeds, it was created after the original state was lost.
+        if self._names_by_seed.keys().isdisjoint(seeds):
             return _strong_marks(self._names_by_mark)
         others = (record for record in self.records.values() if record.seed not in seeds)
         return _strong_marks(record.last_image.file for record in others)
 
     def describes(self, name: str, image: Survivor) -> bool:
-        """Return whether the state of a disk applies to an image, and not to another. Blocking."""
+        """Return whether the stored state of the disk `name` applies to this image. Blocking."""
         record = self.records[name]
         if record.format not in (None, image.format.name.lower()):
             return False
         served_path = record.last_image.path or image.path
         try:
             return os.path.samefile(served_path, image.path)
-        except OSError:  # the served file is gone, so this is the same one at another path
+        except OSError:  # the recorded path is gone, so assume that the image was moved here
             return True
 
     def reservations(self, seed: str | None) -> Document | None:
@@ -217,8 +221,9 @@ def examine(
 ) -> Survivor:
     """Return the survivor with the first doubt about it, if any. Blocking, and changes nothing.
 
-    It must open, be the disk's own file, and be neither older nor smaller than its newest copy.
-    Without `progress`, no data is read, so an old image may go unnoticed.
+    There is no doubt if the file opens, is the disk's own file, and is neither older nor smaller
+    than the disk's newest copy. Without `progress`, no data is read, so an old image may go
+    unnoticed.
     """
     path = survivor.path
     found = origin_of(path, survivor.format)
@@ -269,8 +274,9 @@ def _doubt_about_age(
     if progress is not None:
         is_current = asyncio.run(_has_content(store, copy, progress))
     else:
-        # Earlier releases recorded no time, and their backup of an idle disk is newer than its
-        # file. Without a comparison, only a recorded time can show that the file is outdated.
+        # Earlier releases did not record the image's modification time, and an idle disk's file is
+        # always older than its backup. So without comparing the data, call the file outdated only
+        # if a time was recorded.
         is_current = not recorded_ns
     return None if is_current else Doubt.OLDER
 
@@ -287,7 +293,7 @@ async def _has_content(store: BackingStore, copy: Image, progress: Progress) -> 
             return False
         compared_blocks += 1
         progress(min(compared_blocks * BLOCK_BYTES, copy.data_bytes), copy.data_bytes)
-    has_checksum_file = copy.entry.whole_digest is None  # the first format has none
+    has_checksum_file = copy.entry.whole_digest is None  # the first manifest format has none
     return has_checksum_file and compared_blocks == copy.entry.records
 
 
