@@ -46,7 +46,8 @@ async def check_image(
     except StorageError as error:
         text = error.diagnosis_about(path)
         advice = error.advice
-        if error.fault is StorageFault.READ_ONLY:  # opening it for writing repairs it
+        # The image needs a repair that happens automatically when it is opened for writing.
+        if error.fault is StorageFault.READ_ONLY:
             return [Finding(text, Remedy.REPAIR, advice)]
         if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (offline command)
             raise

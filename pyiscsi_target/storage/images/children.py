@@ -46,7 +46,9 @@ def create_child(
             stays_thick=not (is_new or disk.capabilities.is_thin),
         )
         with new_image(path, image, disk, overwrite=overwrite, owner=owner) as temporary:
-            try:  # verify that it finds its parent and that the chain is not too long
+            # Open the new child, to verify that it finds its parent and that the chain is not too
+            # long.
+            try:
                 open_image(
                     temporary,
                     read_only=True,
@@ -72,7 +74,7 @@ def ancestors(
 ) -> list[Path]:
     """Return the image's verified chain of parents, nearest first. Blocking. Raises StorageError.
 
-    By default they may be in any directory, because none of their data is exposed.
+    By default, the parents may be in any directory, because none of their data is exposed.
     """
     with open_image(image, read_only=True, parent_folders=parent_folders, locks=locks) as disk:
         return [link.path for link in describe_chain(disk)[1:]]

@@ -19,19 +19,20 @@ from .inspect import estimate_data_bytes
 
 
 class ImageWriter:
-    """Writes to a store that holds only zeroes, within a space plan if it has one."""
+    """Writes data to a new store that holds only zeroes, checking the `space` plan if given."""
 
     def __init__(self, store: BackingStore, space: SpacePlan | None = None) -> None:
         self.store, self._space = store, space
-        self._block = -1  # of a VHD or VHDX: the one that was written last
+        self._block = -1  # the block of a VHD or VHDX that was written last
         self._unflushed = FlushBatch()
 
     async def write(self, offset_bytes: int, data: memoryview) -> list[tuple[int, int]]:
-        """Write what is not zero, and return (start, end) of those runs. Raises StorageError."""
+        """Write the nonzero runs of `data`, and return their (start, end). Raises StorageError."""
         store, runs = self.store, [*_data_in(data)]
         for start, end in runs:
             await self._take_space(offset_bytes + end - 1, end - start)
-            rest = -end % store.capabilities.logical_block_bytes  # a raw file may end in a block
+            # A raw source may end partway through a block, so pad the write with zeroes.
+            rest = -end % store.capabilities.logical_block_bytes
             pieces = (data[start:end], bytes(rest)) if rest else (data[start:end],)
             if not store.write_now(offset_bytes + start, pieces):
                 await store.write(offset_bytes + start, pieces)
@@ -66,7 +67,8 @@ async def copy_disk(source: BackingStore, target: ImageWriter, progress: Progres
         copying.advance(offset, length)
         await read_into(source, offset, buffer[:length])
         await target.write(offset, buffer[:length])
-    # No test can notice this flush, because `open_writer` flushes too. It keeps the progress true.
+    # No test can notice this flush, because `open_writer` flushes too. It keeps the progress from
+    # showing completion before the data is durable.
     await target.store.flush()
     copying.finish()
 

@@ -17,7 +17,7 @@ from ..vhdx.create import DEFAULT_BLOCK_BYTES
 from ..vhdx.disk import VhdxDisk
 from .orphans import parents_of
 
-_EXTENTS = 4096  # per request
+_EXTENTS = 4096  # the most extents to request at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ def data_bytes_at_most(image: Path | None, size_bytes: int, *, block_bytes: int 
             chain = (image, *parents_of(image))
             if block_bytes:
                 *children_bytes, root_bytes = (file.stat().st_size for file in chain)
-                # Each of a child's small blocks may be the only one in a block of the copy.
+                # In the worst case, each small block of a child takes a whole block in the copy.
                 factor = max(1, block_bytes // DEFAULT_BLOCK_BYTES[ImageKind.DIFFERENCING])
                 return min(size_bytes, root_bytes + factor * sum(children_bytes))
             return min(size_bytes, sum(space_used(file, file.stat()) for file in chain))
@@ -53,9 +53,10 @@ def data_bytes_at_most(image: Path | None, size_bytes: int, *, block_bytes: int 
 
 
 def estimate_data_bytes(store: BackingStore) -> int:
-    """Return the space of the largest file in an open image's chain, up to its size. Blocking.
+    """Estimate a disk's data as the space of the largest file in its chain. Blocking.
 
-    Their sum can be many times the data, because a child mostly replaces blocks of its parents.
+    The result is at most the disk's size. The sum of all files would be far too high, because a
+    child mostly replaces blocks of its parents.
     """
     used_bytes = 0
     image: BackingStore | None = store
@@ -66,7 +67,7 @@ def estimate_data_bytes(store: BackingStore) -> int:
                 break
             used_bytes = max(used_bytes, space_used(path, path.stat()))
             image = getattr(image, "parent", None)
-    if image is not None:  # such as a device, a Ceph image or a deleted file
+    if image is not None:  # a device, a Ceph image or a deleted file cannot be measured
         return store.size_bytes
     return min(store.size_bytes, used_bytes)
 
@@ -88,7 +89,7 @@ def _describe(store: BackingStore) -> ImageDescription:
     image_format, kind, identity = _format_and_kind(store)
     allocated_bytes = space_used(path, status)
     if image_format is ImageFormat.RAW and allocated_bytes >= store.size_bytes:
-        kind = ImageKind.FIXED  # raw files do not record it
+        kind = ImageKind.FIXED  # a raw file has no kind, so a fully allocated one counts as fixed
     return ImageDescription(
         path,
         image_format,

@@ -39,12 +39,14 @@ Progress = Callable[[int, int], None]
 Range = tuple[int, int]
 """(start, end) in bytes."""
 
-_BATCH_EXTENTS = 128  # written concurrently, so that they share the parent's syncs
+# A batch's extents are written concurrently, so that they share the parent's syncs.
+_BATCH_EXTENTS = 128
 _BATCH_BYTES = 4 << 20
-_BATCH_HOLE_BYTES = 256 << 20  # a file without holes may have to write them as zeroes
-_FLUSH_BYTES = 16 << 20  # more dirty data would delay the syncs of other files
-_SCAN_BYTES = 64 << 20  # searched for holes in one call
-_DEALLOCATED_BYTES = 1 << 30  # per call
+# Holes are limited too, because a parent that cannot have holes may have to write zeroes.
+_BATCH_HOLE_BYTES = 256 << 20
+_FLUSH_BYTES = 16 << 20  # flush this often, or the dirty data would delay other files' syncs
+_SCAN_BYTES = 64 << 20  # how much of a file one call searches for holes
+_DEALLOCATED_BYTES = 1 << 30  # the most to deallocate in one call
 
 
 async def merge_image(
@@ -74,7 +76,7 @@ def open_pair(
     read_only: bool = True,
     is_deletion: bool = False,
 ) -> BlockImage:
-    """Open a child on its writable parent. The caller has checked the parents' directories."""
+    """Open a child, with its parent writable. The caller has checked the parents' directories."""
     open_file = partial(open_image, locks=locks, may_be_partly_deleted=is_deletion)
     parent = open_file(parent_path, read_only=False, parent_folders=None)
     try:
@@ -108,7 +110,10 @@ async def merge_into_parent(
 
 
 class Merge:
-    """The steps of a merge, except for the parent's new identity. They raise StorageError."""
+    """The steps of merging a child into its parent. Methods raise StorageError.
+
+    The caller gives the parent its new identity afterwards.
+    """
 
     def __init__(self, child: BlockImage, space: SpacePlan | None = None) -> None:
         if not isinstance(child.parent, FixedVhd | VhdDisk | VhdxDisk):
@@ -136,7 +141,8 @@ class Merge:
                 need_bytes += await self._unallocated_bytes(units)
                 counted_end = units[-1][1]
             on_batch()
-        if not self._frees_bytes:  # expanding allocates it
+        # A parent that cannot deallocate is fully allocated, so expanding it takes space too.
+        if not self._frees_bytes:
             need_bytes = max(need_bytes, self.child.size_bytes - self.parent.size_bytes)
         if self._space is not None:
             await asyncio.to_thread(self._space.require, need_bytes)
@@ -162,7 +168,7 @@ class Merge:
     async def copy(
         self, ranges: Iterable[Range], after_batch: Callable[[], Awaitable[object]]
     ) -> None:
-        """Copy what the child owns of these ascending ranges to the parent, and flush it."""
+        """Copy the child's own data in these ascending ranges to the parent, and flush that."""
         async for batch in self._batches(ranges, self._unflushed):
             if self._space and (need_bytes := await self._unallocated_bytes(self._units(batch))):
                 await self._space.take_async(need_bytes)
@@ -177,7 +183,7 @@ class Merge:
     async def _batches(
         self, ranges: Iterable[Range], unflushed: FlushBatch | None = None
     ) -> AsyncIterator[list[Extent]]:
-        """Yield the extents to copy together. A batch also ends once it fills `unflushed`."""
+        """Yield batches of extents to copy together. A batch ends early if a flush is due."""
         batch: list[Extent] = []
         batch_bytes = hole_bytes = 0
         extents = _own_extents(self.child, ranges)
@@ -204,7 +210,7 @@ class Merge:
             yield batch
 
     async def _copy_batch(self, batch: Sequence[Extent]) -> None:
-        """Copy the extents concurrently. None is still being written when this raises."""
+        """Copy the extents concurrently. An error is raised only after all copies have ended."""
         for error in await asyncio.gather(*map(self._copy_extent, batch), return_exceptions=True):
             if error is not None:
                 raise error
@@ -218,13 +224,16 @@ class Merge:
                 await parent.write(offset, (data,))
         elif extent.state is Provisioning.ANCHORED and parent.capabilities.anchors:
             await parent.anchor(offset, length)
-        elif isinstance(parent, FixedVhd):  # it must stay fully allocated
+        elif isinstance(parent, FixedVhd):  # a fixed VHD must stay fully allocated
             await parent.write_zeroes(offset, length)
         else:
             await parent.deallocate(offset, length)
 
     def _units(self, batch: Iterable[Extent], first_bytes: int = 0) -> list[Range]:
-        """Return the allocation units from `first_bytes` on that the batch needs in the parent."""
+        """Return the ranges that a batch's data occupies in the parent, in allocation units.
+
+        Anything before `first_bytes` is left out.
+        """
         unit, found = self._unit_bytes, list[Range]()
         for extent in batch:
             start = max(first_bytes, extent.offset_bytes // unit * unit)
@@ -282,8 +291,8 @@ async def _own_extents(
 ) -> AsyncIterator[Extent]:
     """Yield the parts of the ranges that do not come from the image's parent.
 
-    Holes in the file are told apart from data, or a block with one sector of data would be copied
-    whole, and the parent would need more space than the child gives back.
+    Holes in the file are reported separately from data. Otherwise, a block with one sector of data
+    would be copied whole, and the parent would need more space than the child gives back.
     """
     pieces: list[tuple[int, Piece]] = []
     scan_bytes = 0
@@ -312,7 +321,7 @@ async def _own_pieces(
 async def _extents_of(
     image: BlockImage | FixedVhd, pieces: Sequence[tuple[int, Piece]]
 ) -> list[Extent]:
-    """Return the extents of pieces at these offsets of the disk."""
+    """Return the disk's extents (data or holes) for `pieces`, which are (disk offset, piece)."""
     stored = [
         (stored_piece.at_bytes, stored_piece.length_bytes)
         for _, stored_piece in pieces

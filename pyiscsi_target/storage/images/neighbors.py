@@ -14,7 +14,9 @@ _T = TypeVar("_T")
 
 
 class Neighbors:
-    """Reads each directory only once, so that opening many disks takes linear time.
+    """Finds an image's children and snapshots in its directory, which is read only once.
+
+    That keeps the time for opening many disks linear.
 
     All methods block and are thread-safe. A directory that hangs does not delay the others.
     """

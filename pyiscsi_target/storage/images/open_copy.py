@@ -31,12 +31,13 @@ from ..flush_batch import FlushBatch
 from ..formats import ImageFormat, format_of
 from ..space import SpacePlan
 
-_UNSYNCED_BYTES = 64 << 20  # more would delay the flushes of other disks on the drive
+# Sync after this much data, because more would delay the flushes of other disks on the drive.
+_UNSYNCED_BYTES = 64 << 20
 _OVERHEAD_BYTES = 1 << 20  # a file system may count this much for a file besides its data
 
 
 def require_space_for_copy(source: OpenFile, space: SpacePlan, planned_bytes: int) -> int:
-    """Check that a file's data fits besides other planned copies, and return the space for all.
+    """Check that a copy of `source` fits in addition to `planned_bytes`, and return the total.
 
     Raises OSError and StorageError.
     """
@@ -54,32 +55,34 @@ def copy_open_file(
 ) -> bool:
     """Create `target` durably, with the data, holes, permissions and time of `source`.
 
-    The copy also gets the source's reserved ranges, if that leaves `later_bytes` for the data of
-    other copies. Returns False if it does not.
+    The ranges that are preallocated in the source are also reserved in the copy, provided that
+    `later_bytes` remain free for other copies. Returns False if they could not be reserved.
 
     Others may read the source meanwhile. Raises OSError and StorageError, after which the caller
     removes the target.
     """
     status = os.fstat(source.fd)
-    if source.is_truncated():  # a copy would hide the loss
+    if source.is_truncated():  # refuse, because a copy would hide that data was lost
         raise StorageError(StorageFault.SHORT, f"{source.name}: was truncated")
     name = Path(source.name)
     source_bytes = data_bytes(source.fd)
     copying = DiskProgress(progress, status.st_size, source_bytes)
     with open(target, "xb+", buffering=0, opener=files.open_private) as copy:
         fd = copy.fileno()
-        lock_image(fd, str(target), shared=False)  # or it could be removed as a leftover
+        # Lock the copy, so that no other process removes it as a leftover.
+        lock_image(fd, str(target), shared=False)
         overwrite_in_place(fd, overwrites_in_place(source.fd))
         if format_of(name) is ImageFormat.RAW:  # Hyper-V rejects sparse VHD and VHDX files
             make_sparse(fd)
         has_fitted = _reserve(fd, status.st_size, _ranges_to_reserve(source), space, later_bytes)
-        # Reading ahead makes reserved ranges look like data, so they would be written after all.
+        # Readahead can make reserved ranges look like data. Skip zeroes if those ranges did not fit
+        # in the copy, or if the source's holes are not reported reliably.
         skips_zeroes = not (has_fitted and reports_holes_reliably(source.fd))
         is_reserved = space_used(target, os.fstat(fd)) >= source_bytes
         _copy_data(source, fd, None if is_reserved else space, copying, skips_zeroes=skips_zeroes)
         fill_ntfs_holes(target, space.require, name=name)
         _copy_attributes(source.fd, fd, status)
-        with suppress(PermissionError):  # not every file system lets its users set these
+        with suppress(PermissionError):  # some file systems do not let users set the time or mode
             os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
             target.chmod(stat.S_IMODE(status.st_mode))
         sync_file(fd, whole=True)
@@ -88,15 +91,21 @@ def copy_open_file(
 
 
 def _ranges_to_reserve(source: OpenFile) -> list[tuple[int, int]]:
-    """Return (offset, length) of a file's allocated ranges, unless its data alone needs them."""
-    if sys.platform == "win32":  # it cannot reserve ranges, or measure a file without a name
+    """Return (offset, length) of the ranges to preallocate in a copy of a file.
+
+    The list is empty if the file has no space allocated beyond that of its data.
+    """
+    # Windows cannot reserve ranges, or measure a file that has no name.
+    if sys.platform == "win32":
         return []
     status = os.fstat(source.fd)
     size_bytes = status.st_size
     allocated_bytes = space_used(Path(source.name), status)
     if allocated_bytes >= size_bytes:
         return [(0, size_bytes)]
-    if not has_fiemap(source.fd):  # reserved ranges look like holes, but a VHDX has few real ones
+    # Without FIEMAP, reserved ranges look like holes. A VHDX has few real holes, so reserve all of
+    # it if it takes more space than its data.
+    if not has_fiemap(source.fd):
         is_vhdx = format_of(Path(source.name)) is ImageFormat.VHDX
         if is_vhdx and allocated_bytes > data_bytes(source.fd) + _OVERHEAD_BYTES:
             return [(0, size_bytes)]
@@ -121,7 +130,8 @@ def _reserve(
     try:
         for offset, length in ranges:
             allocate_mode(fd, RESERVE, offset, length)
-    except OSError:  # as with a quota; the data may still fit
+    # A quota may prevent the reservation. Undo it, because the data alone may still fit.
+    except OSError:
         set_length(fd, 0)
         set_length(fd, size_bytes)
         return False
@@ -138,7 +148,7 @@ def _copy_data(
 ) -> None:
     size_bytes = os.fstat(fd).st_size
     unflushed = FlushBatch(_UNSYNCED_BYTES)
-    # Find all runs first, or the copy would follow its own readahead through reserved ranges.
+    # List all data runs before reading, because readahead makes reserved ranges look like data.
     for offset, end in list(data_runs(source.fd, 0, size_bytes)):
         while offset < end:
             data = source.read_blocking(offset, min(end - offset, COPY_BYTES))
@@ -164,6 +174,7 @@ def _copy_attributes(source: int, copy: int, status: os.stat_result) -> None:
         names = []
         with suppress(OSError, AttributeError):  # Python on musl may lack the function
             names = os.listxattr(source)
-        for name in sorted(names, reverse=True):  # "user" first: the ACL may make it read-only
+        # Set the "user" attributes first, because the ACL may make the copy read-only.
+        for name in sorted(names, reverse=True):
             with suppress(OSError):
                 os.setxattr(copy, name, os.getxattr(source, name))

@@ -46,7 +46,7 @@ class ChildIndex:
 
     def __init__(self, disks: Images = NO_IMAGES) -> None:
         self.disks = disks
-        self._searched: dict[ImageFormat, set[Path]] = {}  # directories
+        self._searched: dict[ImageFormat, set[Path]] = {}  # the directories searched so far
         self._read: set[tuple[Path, ImageFormat]] = set()
         self._by_parent: dict[tuple[FileId, ImageFormat], list[Path]] = {}
 
@@ -126,7 +126,8 @@ def parent_of(
 ) -> Path | None:
     """Return the image's parent, or None if it has no readable, unmodified parent. Blocking.
 
-    With `strict`, None means that it needs no parent; otherwise OSError or StorageError is raised.
+    With `strict`, None means that the image needs no parent, and a parent that cannot be found or
+    has changed raises OSError or StorageError.
     """
     read_origin = _ORIGINS.get(image_format or format_of(image))
     with suppress(*() if strict else (OSError, StorageError)):
@@ -179,7 +180,7 @@ _ORIGINS: Mapping[ImageFormat, Callable[[ImageFile], _Origin | None]] = {
 def unlocked(path: Path) -> Iterator[FileIo]:
     """Open a file read-only without locking it."""
     fd = open_file(path, os.O_RDONLY)
-    # Setting up the faster routes would take longer than reading a header.
+    # Use threads, because setting up a faster I/O route takes longer than reading a header.
     file = FileIo(fd, str(path), read_only=True, io_route=IoRoute.THREADS)
     try:
         yield file

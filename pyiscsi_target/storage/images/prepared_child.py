@@ -1,8 +1,8 @@
 """The child that will replace a served image, created before the disk is paused.
 
-Writing and reading its empty tables takes time in proportion to the disk's size. The parent can
-still change, so the child records the parent's identity only in the pause. Until then it has a
-temporary name, which nothing opens and the next snapshot or restore removes.
+Writing and reading the child's empty tables takes time in proportion to the disk's size. The parent
+can still change, so the child records the parent's identity only during the pause. Until then, the
+child has a temporary name. Nothing opens that name, and the next snapshot or restore removes it.
 """
 
 import os
@@ -65,7 +65,10 @@ class PreparedChild:
                 layers.keep_tables(file.fd, vhd.Tables(file, layout))
 
     def link(self, size_bytes: int | None) -> bool:
-        """Record the closed parent's identity. Return False if another child must be created."""
+        """Record the closed parent's identity in the child.
+
+        Returns False if this child no longer fits, so that the caller must create another.
+        """
         if size_bytes != self.size_bytes or identity(self._path) != self._id:
             return False
         with self._opened() as file, unlocked(self._parent) as parent:
@@ -81,7 +84,8 @@ class PreparedChild:
     @contextmanager
     def _opened(self) -> Iterator[FileIo]:
         fd = open_locked(self._path, os.O_RDWR, shared=False)
-        file = FileIo(fd, str(self._path), io_route=IoRoute.THREADS)  # as in `unlocked`
+        # Use threads, because setting up a faster I/O route takes longer than this little I/O.
+        file = FileIo(fd, str(self._path), io_route=IoRoute.THREADS)
         try:
             yield file
         finally:
@@ -89,7 +93,10 @@ class PreparedChild:
 
 
 def _link_vhdx(child: ImageFile, parent: ImageFile) -> None:
-    """No log is needed, because the file is not an image yet."""
+    """Write the parent's DataWriteGuid into the child's parent locator.
+
+    This bypasses the VHDX log, because the child is not in use as an image yet.
+    """
     _, metadata = read_header_and_metadata(child)
     linkage = {PARENT_LINKAGE: f"{{{read_headers(parent).current.data_write_guid}}}"}
     offset = metadata.items[PARENT_LOCATOR_ITEM].offset

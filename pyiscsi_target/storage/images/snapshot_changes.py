@@ -1,4 +1,4 @@
-"""The kinds of snapshot operations: what each requires, does and loses."""
+"""The snapshot operations (take, restore, delete), with their checks and what they discard."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -42,7 +42,8 @@ class SnapshotChange:
     def check(self, image: Path, name: str, index: ChildIndex, **options: object) -> None:
         """Raise StorageError if the change is not possible. Works while the image is served.
 
-        The configured images of the `index` must neither be deleted nor orphaned. Blocking.
+        The change must not delete an image that the `index` lists as configured, or leave an image
+        without its parent. Blocking.
         """
         self.require(image, name, **options)
         if self.loses is None:

@@ -81,14 +81,17 @@ class Deletion:
     snapshot: Path
     child: Path | None
     space: SpacePlan
-    total_bytes: int = 1  # to copy, once it has been measured
-    was_intact: bool = False  # this deletion has marked the snapshot, and not changed it yet
-    _status: os.stat_result | None = field(default=None, init=False)  # the snapshot's, at `begin`
+    total_bytes: int = 1  # the data that the merge will copy; set by `measure`
+    # True while this deletion has marked the snapshot as being deleted, but not changed its data.
+    was_intact: bool = False
+    # The snapshot's file status when `begin` was called.
+    _status: os.stat_result | None = field(default=None, init=False)
 
     def begin(self, locks: Locks) -> dict[Header, Header]:
-        """Mark the snapshot as being deleted and make it writable. It and its child are closed.
+        """Mark the snapshot as being deleted, and make it writable.
 
-        Returns the result of `renew_parent`.
+        The snapshot and its child must be closed. Returns the VHDX headers that `renew_parent` has
+        replaced, mapped to their replacements.
         """
         assert self.child is not None
         with mapped_errors(self.image):
@@ -114,16 +117,16 @@ class Deletion:
                 return asyncio.run(_relink(self.child, self.snapshot, locks))
 
     def back_out(self) -> None:
-        """Make the closed snapshot read-only again after an error, and keep its time."""
+        """After an error, make the closed snapshot read-only again and restore its file times."""
         if self._status is not None:
-            with suppress(OSError):  # it may have been renamed
+            with suppress(OSError):  # the snapshot may already have been renamed
                 files.set_times(self.snapshot, self._status.st_atime_ns, self._status.st_mtime_ns)
                 protect(self.snapshot)
                 if self.was_intact:
                     files.remove(deletion_mark(self.snapshot))
 
     def finish(self, locks: Locks) -> None:
-        """Replace the child with the snapshot that has adopted its identity. Both are closed."""
+        """Rename the merged snapshot over its child. Both must be closed."""
         assert self.child is not None
         assert self._status is not None
         with mapped_errors(self.image):
@@ -137,7 +140,8 @@ class Deletion:
             self._remove_mark()
 
     def _remove_mark(self) -> None:
-        sync_directory(self.snapshot.parent)  # the snapshot must be deleted first
+        # Make the snapshot's removal durable before its deletion marker is removed.
+        sync_directory(self.snapshot.parent)
         for path in (label_file(self.snapshot), deletion_mark(self.snapshot)):
             files.remove(path, missing_ok=True)
         sync_directory(self.snapshot.parent)
@@ -145,13 +149,16 @@ class Deletion:
     def _remove(self, locks: Locks) -> None:
         with mapped_errors(self.image):
             if self.snapshot.exists() and self.snapshot.stat().st_mode & stat.S_IWUSR:
-                # It may be a live disk.
+                # A writable file may be another disk's image, so check that nothing uses it.
                 require_unused(self.snapshot, locks)
             files.remove(self.snapshot, missing_ok=True)
             self._remove_mark()
 
     async def measure(self, locks: Locks | None, progress: Progress) -> None:
-        """Check the free space. Neither the snapshot nor its child may be open for writing."""
+        """Set `total_bytes`, and check that there is enough free space for the merge.
+
+        Neither the snapshot nor its child may be open for writing.
+        """
         if self.child is not None:
             open_file = partial(open_image, read_only=True, parent_folders=None, locks=locks)
             child = await run_in_thread(
@@ -163,7 +170,7 @@ class Deletion:
                 self.total_bytes = await Merge(child, self.space).plan(lambda: progress(0, 0))
 
     async def run(self, locks: Locks, progress: Progress) -> None:
-        """Delete a measured snapshot that is not part of an open chain."""
+        """Delete the snapshot, after `measure`. It must not be part of an open chain."""
         if self.child is None:
             return await in_thread(partial(self._remove, locks))
         try:
@@ -197,7 +204,8 @@ def plan_deletion(image: Path, name: str, reserves: Reserves | None = None) -> D
     Raises StorageError (MISSING; INVALID if the snapshot has several children).
     """
     snapshot = snapshot_path(image, name)
-    if not deletion_mark(snapshot).exists():  # otherwise the file may no longer exist
+    # After an interrupted deletion, the snapshot's file may already be gone.
+    if not deletion_mark(snapshot).exists():
         existing_snapshot(image, name)
     with mapped_errors(image):
         children = _children(image, snapshot)
@@ -209,7 +217,7 @@ def plan_deletion(image: Path, name: str, reserves: Reserves | None = None) -> D
 
 def _explain_branches(image: Path, name: str) -> str:
     parents = snapshot_parents(image, list_snapshots(image))
-    branches: dict[str, list[str]] = {}  # by their first snapshot
+    branches: dict[str, list[str]] = {}  # the snapshots on each branch, by its first one
     for snapshot in parents:
         if name in (line := line_of(parents, snapshot))[1:]:
             branches.setdefault(line[line.index(name) - 1], []).append(snapshot)
@@ -248,8 +256,8 @@ def delete_snapshot(
 def _children(image: Path, snapshot: Path) -> list[Path]:
     """Return the snapshot's children among the other snapshots and the image.
 
-    Raises StorageError if one of them is unreadable, because it could be a child. A snapshot that
-    has lost its parent is no obstacle, unless the image needs it.
+    Raises StorageError if one of those files is unreadable, because it could be a child. A snapshot
+    whose parent is missing is ignored, unless the image depends on that snapshot.
     """
     if not (supports_differencing(image) and snapshot.exists()):
         return []
@@ -284,13 +292,15 @@ async def _relink(child: Path, snapshot: Path, locks: Locks) -> dict[Header, Hea
 
 @contextmanager
 def _writable(child: Path, mark: Path | None) -> Iterator[None]:
-    """Let the block write to a file, and then restore its mode and time. Raises OSError.
+    """Make `child` writable for the block, and then restore its mode and modification time.
 
-    The `mark` holds both meanwhile, so that a repeated deletion restores them after a crash.
+    Meanwhile, the mode and the time are saved in the deletion marker `mark`, so that a repeated
+    deletion can restore them after a crash. Raises OSError.
     """
     status = child.stat()
     mode, time_ns = stat.S_IMODE(status.st_mode), status.st_mtime_ns
-    if mark is not None:  # a full drive must not prevent the deletion
+    # Ignore errors in saving them, because a full drive must not prevent the deletion.
+    if mark is not None:
         with suppress(OSError), open(mark, "r+b", buffering=0, opener=files.open_file) as file:
             with suppress(ValueError):
                 match json.loads(file.read()):

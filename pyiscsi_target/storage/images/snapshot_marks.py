@@ -37,9 +37,10 @@ from ..snapshot_names import parse_snapshot_path
 from .orphans import parents_of
 
 _ATTRIBUTE = "user.pyiscsi-target.snapshot"
-_LABEL_MAX_BYTES = 4 << 20  # more than the largest record of reservations needs
+_LABEL_MAX_BYTES = 4 << 20  # enough for a label with the largest set of reservations
 _LATEST_S = 1e11  # a later time cannot be formatted
-_CREATION_S = 1.0  # creating a file also changes its inode shortly after the last write
+# Creating a file also sets its ctime, up to this long after its last write.
+_CREATION_S = 1.0
 
 
 def protect(snapshot: Path) -> None:
@@ -51,13 +52,14 @@ def protect(snapshot: Path) -> None:
 
 
 def needs_mark(path: Path) -> bool:
-    """Return whether only its mode shows that a file is a snapshot, although it could be marked.
+    """Return whether a read-only snapshot lacks a valid snapshot mark, and could be given one.
 
     Earlier releases did not mark their snapshots, and most ways of copying a file lose the mark.
     """
     try:
         status = path.lstat()
-        if not hasattr(os, "getxattr") or status.st_mode & stat.S_IWUSR:  # includes all links
+        # Symbolic links count as writable, so they are skipped too.
+        if not hasattr(os, "getxattr") or status.st_mode & stat.S_IWUSR:
             return False
         return os.getxattr(path, _ATTRIBUTE) != _stamp(path, status)
     except OSError as error:
@@ -69,7 +71,8 @@ def mark(snapshot: Path) -> None:
     status = snapshot.stat()
     try:
         os.setxattr(snapshot, _ATTRIBUTE, _stamp(snapshot, status))
-    except PermissionError:  # only root can do this without write permission
+    # Only root can set an attribute on a read-only file, so make it writable briefly.
+    except PermissionError:
         mode = stat.S_IMODE(status.st_mode)
         snapshot.chmod(mode | stat.S_IWUSR)
         try:
@@ -83,10 +86,16 @@ class Label(NamedTuple):
 
     description: str = ""
     job: str = ""  # the scheduled job that took it, and so may delete it
-    exempt_from: str = ""  # replaces `job`, so that not even an earlier release's job deletes it
-    switches_s: tuple[float, ...] = ()  # see `snapshot_tree`
-    reservations: object = None  # as read from the file: see `disks.reservations.decode_record`
-    taken_s: float = 0  # a copy of the file loses its time; earlier releases recorded only that
+    # For a snapshot that its job must keep, the job's name is stored here instead of in `job`, so
+    # that even an earlier release does not delete it.
+    exempt_from: str = ""
+    # When restores made a raw disk leave or rejoin this snapshot's branch (see `snapshot_tree`).
+    switches_s: tuple[float, ...] = ()
+    # Unvalidated JSON, which `disks.reservations.decode_record` decodes.
+    reservations: object = None
+    # When the snapshot was taken. Earlier releases used only the file's modification time, which
+    # copying the file loses.
+    taken_s: float = 0
 
     @property
     def taken_by(self) -> str | None:
@@ -123,7 +132,8 @@ def write_label(snapshot: Path, label: Label, image: Path) -> None:
 
 def replace_label(snapshot: Path, label: Label) -> None:
     """Replace the label of an existing snapshot, atomically and durably. Raises OSError."""
-    temporary = replacement_for(snapshot)  # which is removed with the snapshot's other leftovers
+    # If we crash, a file with this name is removed with the snapshot's other leftovers.
+    temporary = replacement_for(snapshot)
     with replacing(label_file(snapshot), temporary, open_file) as file:
         file.write(_encode(label))
         give_to_owner(temporary, snapshot)
@@ -159,7 +169,8 @@ def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
             return True
         if format_of(image) is ImageFormat.RAW:
             found = _is_chmodded_copy(image, status)
-        else:  # after a restore, newer snapshots are on a branch that the image has left
+        # A snapshot is an ancestor of the image or, after a restore, on a branch from an ancestor.
+        else:
             found = path.resolve() in chain() or not chain().isdisjoint(
                 parent.resolve() for parent in parents_of(path)
             )
@@ -169,10 +180,10 @@ def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
 
 
 def require_no_snapshot(file: Path) -> None:
-    """Raise StorageError if a file is a snapshot, whose mode does not protect it from root."""
+    """Raise StorageError if a file is a snapshot. Being read-only does not protect it from root."""
     file = Path(os.path.realpath(file))
     named = parse_snapshot_path(file)
-    with suppress(OSError):  # changing the file reports that
+    with suppress(OSError):  # the caller's attempt to change the file reports such errors
         if named is not None and named.image.exists() and snapshots_among(named.image, [file]):
             arguments = {"snapshot": named.name, "disk": str(named.image)}
             remedy = Remedy("Delete the snapshot", "delete-snapshot", arguments)
@@ -184,7 +195,7 @@ def require_no_snapshot(file: Path) -> None:
 
 
 def _stamp(path: Path, status: os.stat_result) -> bytes:
-    """Return the attribute value, which stops matching if the file is renamed or written."""
+    """Return the value of a snapshot's mark, which stops matching after a rename or a write."""
     return os.fsencode(f"{int(status.st_mtime)} {path.name}")
 
 
@@ -196,7 +207,7 @@ def _is_stamped(path: Path, status: os.stat_result) -> bool:
 
 def _is_chmodded_copy(image: Path, status: os.stat_result) -> bool:
     return (
-        os.name != "nt"  # there, st_ctime is the creation time
+        os.name != "nt"  # on Windows, st_ctime is the creation time
         and bool(status.st_mode & stat.S_IWGRP)
         and status.st_ctime - status.st_mtime > _CREATION_S
         and image.exists()

@@ -1,8 +1,9 @@
 """Which snapshot each snapshot, and the disk's current data, descends from.
 
-After a restore, the newer snapshots remain as a branch. A VHD or VHDX file names its parent. Raw
-snapshots are independent copies, so each one's label records when a restore made the disk leave or
-rejoin its line of descent, which stays true when other snapshots are deleted.
+After a restore, the newer snapshots remain as a branch. A VHD or VHDX file names its parent, but
+raw snapshots are independent copies. Each raw snapshot's label therefore records the times at which
+a restore made the disk stop descending from it, or descend from it again. Those records stay true
+when other snapshots are deleted.
 
 All functions block, and work while the image is in use.
 """
@@ -19,7 +20,7 @@ from .snapshot_marks import replace_label
 from .snapshots import Snapshot, list_snapshots, supports_differencing
 
 NOW = ""
-"""Stands for the disk's current data among the names of snapshots."""
+"""The name that stands for the disk's current data in a tree of snapshots."""
 
 Parents = dict[str, str | None]
 """The parent of each snapshot and of NOW, by name. A root has None."""
@@ -53,13 +54,18 @@ def line_of(parents: Parents, name: str | None) -> list[str]:
 
 
 def record_restore(image: Path, name: str) -> None:
-    """Record that a raw image now descends from the snapshot `name`. Only lists depend on this."""
+    """Record that a raw image now descends from the snapshot `name`.
+
+    Errors are ignored, because this affects only how snapshots are listed.
+    """
     with suppress(OSError, StorageError):
         snapshots = [] if supports_differencing(image) else list_snapshots(image)
         line = line_of(snapshot_parents(image, snapshots), name)
         for snapshot in snapshots:
             if (snapshot.name in line) != _leads_to(snapshot, inf):
-                switches_s: set[float] = set()  # two between the same snapshots cancel out
+                # Round each switch down to the time of the preceding snapshot. Two switches with no
+                # snapshot between them then cancel out.
+                switches_s: set[float] = set()
                 for time_s in (*snapshot.label.switches_s, inf):
                     before_s = (other.taken_s for other in snapshots if other.taken_s <= time_s)
                     switches_s ^= {max(before_s, default=snapshot.taken_s)}
@@ -67,7 +73,7 @@ def record_restore(image: Path, name: str) -> None:
 
 
 def _leads_to(snapshot: Snapshot, time_s: float) -> bool:
-    """Return whether a raw disk descended from the snapshot at a later time."""
+    """Return whether a raw disk's data descended from the snapshot at the time `time_s`."""
     return sum(switch_s < time_s for switch_s in snapshot.label.switches_s) % 2 == 0
 
 
@@ -80,5 +86,8 @@ def _parent_of_snapshot(path: Path) -> Path | None:
 
 @lru_cache(maxsize=4096)
 def _cached_parent(path: Path, *version: int) -> Path | None:
-    """The web UI lists all snapshots repeatedly. A new parent implies a new `version`."""
+    """Return a snapshot's parent, cached because the web UI lists all snapshots repeatedly.
+
+    `version` is only part of the cache key, and changes whenever the parent may have changed.
+    """
     return parent_of(path, strict=True)

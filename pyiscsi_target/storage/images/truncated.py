@@ -27,7 +27,7 @@ from ..vhdx.tables import Tables
 
 @dataclass(slots=True)
 class Truncation:
-    """The length that a file must have, and the ranges (start, end) of the disk that it lacks."""
+    """What a truncated image has lost: its file's proper length, and the disk's missing ranges."""
 
     file_bytes: int = 0
     missing: list[tuple[int, int]] = field(default_factory=list)
@@ -46,7 +46,7 @@ class Truncation:
 
 
 async def find_truncation(path: Path, locks: Locks | None = None) -> Truncation | None:
-    """Return what the image has lost, or None unless it is truncated and can be accepted."""
+    """Return what a truncated image has lost, or None if it is not truncated or not repairable."""
     with suppress(StorageError), _opened(path, locks, read_only=True) as file:
         padded = OverlaidFile(file, {}, FILE_BYTES_MAX)
         if format_of(path) is ImageFormat.VHDX:
@@ -100,7 +100,7 @@ async def _in_vhdx(file: ImageFile, padded: ImageFile) -> Truncation | None:
     if log is not None and log.head.flushed_file_offset > size:
         found.file_bytes = max(found.file_bytes, log.head.flushed_file_offset)
         return found
-    # Growth that was never flushed may be missing after any power failure.
+    # Ignore growth that was never flushed, because any power failure can lose that.
     return found if found.file_bytes > max(size, log.head.last_file_offset if log else 0) else None
 
 
