@@ -56,7 +56,7 @@ class ForbiddenParent(StorageError):
 
 
 class Chain:
-    """The image at `path`, and the children that led to it.
+    """A position in a chain of parents: the image at `path`, and the children that led to it.
 
     Files are compared by device and inode, not by name. All parents must be in the directory of the
     first image or in `parent_folders`; the directories of other parents are not added.
@@ -66,7 +66,7 @@ class Chain:
 
     def __init__(self, path: Path, parent_folders: ParentFolders = ()) -> None:
         self.path = path
-        self.child: Path | None = None  # the image whose parent it is
+        self.child: Path | None = None  # the image whose parent is `path`, if any
         self._seen: tuple[tuple[int, int], ...] = (_identity(path),)
         self._folders: tuple[Path, ...] | None = None
         if parent_folders is not None:
@@ -162,7 +162,7 @@ def paths_between(child: Path, parent: Path) -> ParentPaths:
         raise StorageError(StorageFault.INVALID, message)
     try:
         relative = os.path.relpath(absolute, Path(os.path.abspath(child)).parent)
-    except ValueError:  # Windows: on another drive
+    except ValueError:  # on Windows, there is no relative path to another drive
         return ParentPaths((), (str(absolute),))
     backslashed = str(PureWindowsPath(*PurePosixPath(Path(relative).as_posix()).parts))
     prefix = "" if backslashed.startswith("..") else ".\\"
@@ -189,10 +189,15 @@ def _candidates(child: Path, paths: ParentPaths) -> Iterator[Path]:
 
 
 def _first_denial(candidates: Sequence[Path]) -> str | None:
-    """Describe the first path that may only seem missing, because its directory is private."""
+    """Return an error text for the first candidate that is in an inaccessible directory.
+
+    Such a parent may exist although it seems to be missing.
+    """
     for candidate in candidates:
         try:
-            os.readlink(candidate)  # a root command's `stat` hides a denial in its own directory
+            # Use `readlink`, because in a command run by root, `stat` can hide that access is
+            # denied.
+            os.readlink(candidate)
         except PermissionError as error:
             return f"{candidate}: {reason(error)}"
         except (OSError, ValueError):
@@ -215,9 +220,9 @@ def _plain(path: Path) -> Path:
 
 
 def _host_path(text: str) -> Path:
-    """Convert a recorded path for this system.
+    """Convert a parent path that an image has recorded into a path on this system.
 
-    Of a Windows absolute path, only the name is kept.
+    Except on Windows, only the file name of an absolute Windows path is kept.
     """
     if os.name == "nt" or "\\" not in text:
         return Path(text)

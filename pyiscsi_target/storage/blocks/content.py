@@ -8,21 +8,23 @@ from ..base import BackingStore, Extent, Provisioning, StorageError, StorageFaul
 from .buffers import first_nonzero
 
 CHUNK_BYTES = 1 << 20
-_EXTENTS = 1024  # per query
-_CURSOR_EXTENTS = 16  # fewer, because the caller may skip most of them
+_EXTENTS = 1024  # the most extents to request in one query
+# `ExtentCursor` requests fewer, because its caller may skip most of them.
+_CURSOR_EXTENTS = 16
 
 
 class ExtentCursor:
     """Looks up the extents at ascending offsets, without searching any range twice.
 
-    An extent has the state that it had at some time since the cursor was created.
+    Results are cached, so an extent may show an earlier state, but none from before the cursor was
+    created.
     """
 
     def __init__(self) -> None:
         self._ahead: deque[Extent] = deque()
 
     async def extent_at(self, store: BackingStore, offset_bytes: int, end_bytes: int) -> Extent:
-        """Return the first extent of the range, which may be short. Raises StorageError."""
+        """Return the range's first extent, which may end before the range. Raises StorageError."""
         while self._ahead and end_of(self._ahead[0]) <= offset_bytes:
             self._ahead.popleft()
         if not self._ahead or self._ahead[0].offset_bytes > offset_bytes:

@@ -26,18 +26,22 @@ from .layout import Layer, Piece, Source
 
 # A batch's budget limits both the blocks that each layer examines, and the holes in its file.
 _BUDGET_MAX = 1024
-_BLOCK_COST = 4  # of a block in one piece, or a run of unallocated blocks
+_BLOCK_COST = 4  # the budget used by an unfragmented block, or a run of unallocated blocks
 _FRAGMENTED_BYTES_PER_COST = 64 << 10
 
-_PIECES_MAX = 1 << 13  # in all layers, after which no further batch starts
+_PIECES_MAX = 1 << 13  # no new batch starts once all layers have examined this many pieces
 _QUICK_PIECES_MAX = 320
-_QUICK_GROWTH = 16  # instead of 2, because a quick query has time for only a few batches
-_PIECES_PER_LOAD = 16  # take about as long as reading a block's metadata
-_PIECES_PER_QUERY = 32  # take about as long as a call in a thread
+# Each batch of a quick query is this many times larger than the last, instead of twice as large,
+# because there is time for only a few batches.
+_QUICK_GROWTH = 16
+_PIECES_PER_LOAD = 16  # reading a block's metadata counts as this many pieces of work
+_PIECES_PER_QUERY = 32  # a call in a thread counts as this many pieces of work
 
-# For a single extent
-_FRAGMENT_BYTES = 32 << 10  # a child's shorter pieces count as data; hosts see no smaller holes
-_ASSUMED_DATA_BYTES = 8 << 20  # data continues to a multiple of this if the search ends within it
+# A query for a single extent may use the two approximations below.
+# A child's pieces that are shorter than this count as data, because hosts see no smaller holes.
+_FRAGMENT_BYTES = 32 << 10
+# If the search ends within data, that data is assumed to continue to a multiple of this size.
+_ASSUMED_DATA_BYTES = 8 << 20
 
 _Pieces = list[tuple[int, Piece]]  # consecutive, each with its offset in the disk
 
@@ -45,9 +49,9 @@ _Pieces = list[tuple[int, Piece]]  # consecutive, each with its offset in the di
 class _Budget(NamedTuple):
     """What each layer may examine in one batch."""
 
-    size: int  # see `_BUDGET_MAX`
+    size: int  # limits the blocks examined, and the holes in the layer's file
     pieces: int
-    skips_fragments: bool  # see `_FRAGMENT_BYTES`
+    skips_fragments: bool  # whether pieces shorter than `_FRAGMENT_BYTES` count as data
 
 
 class _Batch(NamedTuple):
@@ -55,11 +59,11 @@ class _Batch(NamedTuple):
 
     holes: list[Extent]
     end_bytes: int
-    pieces: int = 0  # the work that it took
+    pieces: int = 0  # the work that the search took, counted in pieces
 
 
 async def find_extents(image: Layer, start: int, end: int, limit: int) -> list[Extent]:
-    """Return the first extents of [start, end), which may exceed `limit`. Raises StorageError."""
+    """Return the first extents of [start, end), possibly more than `limit`. Raises StorageError."""
     found: list[Extent] = []
     pieces_max, growth = _PIECES_MAX, 2
     if limit <= QUICK_EXTENTS:
@@ -152,7 +156,7 @@ async def _search_file(layer: Layer, pieces: _Pieces, end: int, budget: _Budget)
         while position < stop:
             extent = next(in_file, None)
             if extent is None:
-                # The file system's blocks may be smaller than the disk's.
+                # Round the batch's end up to a disk block, since file system blocks may be smaller.
                 rest = -position % layer.capabilities.logical_block_bytes
                 return _Batch(holes, min(position + rest, stop), examined)
             if extent.state is not Provisioning.MAPPED:
@@ -166,7 +170,7 @@ async def _search_parent(
 ) -> _Batch:
     """Find the holes in those pieces before `end` that come from the parent.
 
-    Its anchored extents count as deallocated, because the child cannot use their space.
+    The parent's anchored extents count as deallocated, because the child cannot use their space.
     """
     ranges = _ranges_from(Source.PARENT, pieces, end)
     if parent is None or not ranges:

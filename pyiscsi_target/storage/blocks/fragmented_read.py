@@ -14,8 +14,9 @@ from .content import read_into
 from .image_file import FileRead, ImageFile
 from .layout import Layer
 
-UNBATCHED_BYTES_MAX = 64 << 10  # such reads are faster if they fetch their few fragments in turn
-_SET_BITS = re.compile("11*")  # searched faster than "1+"
+# Up to this size, a read has few fragments, and is faster if it fetches them one by one.
+UNBATCHED_BYTES_MAX = 64 << 10
+_SET_BITS = re.compile("11*")  # a run of ones; this pattern is faster than "1+"
 
 
 async def read_fragmented(top: BackingStore, offset_bytes: int, into: memoryview) -> None:
@@ -37,7 +38,10 @@ async def read_fragmented(top: BackingStore, offset_bytes: int, into: memoryview
 
 
 class _Read:
-    """One read on its way down the chain. A set of sectors has bit 0 for the start of `into`."""
+    """The state of one read as it goes down the chain.
+
+    Sets of sectors are bit masks, in which bit 0 is the first sector of `into`.
+    """
 
     def __init__(
         self, offset_bytes: int, into: memoryview, sector_bytes: int, in_use: ExitStack
@@ -46,22 +50,22 @@ class _Read:
         self._into = into
         self._sector_bytes = sector_bytes
         self._in_use = in_use
-        self._missing = self._sectors(len(into))  # those that no layer has supplied yet
+        self._missing = self._sectors(len(into))  # the sectors that no layer has supplied yet
         self._zeroes = 0
         self._fragments: list[tuple[ImageFile, list[FileRead]]] = []
 
     def _sectors(self, length_bytes: int) -> int:
-        """Return the set of the sectors in the first `length_bytes`."""
+        """Return the bit mask of the sectors in the first `length_bytes` of the read."""
         return (1 << -(-length_bytes // self._sector_bytes)) - 1
 
     def _ranges(self, sectors: int) -> Iterator[tuple[int, int]]:
-        """Yield (start, end) in bytes of each run of the sectors."""
+        """Yield (start, end) in bytes of each run of sectors in a bit mask."""
         digits = f"{sectors:b}"[::-1]
         for run in _SET_BITS.finditer(digits):
             yield run.start() * self._sector_bytes, run.end() * self._sector_bytes
 
     def _start_of(self, sectors: int) -> int:
-        """Return the start in bytes of the first of the sectors."""
+        """Return the offset in bytes of the first sector in a bit mask."""
         return ((sectors & -sectors).bit_length() - 1) * self._sector_bytes
 
     def span(self) -> tuple[int, int]:
@@ -70,7 +74,7 @@ class _Read:
         return self._start_of(self._missing), min(end_bytes, len(self._into))
 
     def clip_to(self, layer: BackingStore) -> bool:
-        """Make the sectors beyond the layer's end zeroes, and return whether others are missing."""
+        """Treat missing sectors past the layer's end as zeroes, and return whether any remain."""
         inside_bytes = max(0, layer.size_bytes - self._offset_bytes)
         if inside_bytes < len(self._into):
             inside = self._sectors(inside_bytes)
@@ -79,7 +83,10 @@ class _Read:
         return self._missing != 0
 
     def locate_fragments(self, layer: Layer, own: int) -> None:
-        """Note where a child has missing sectors, and keep their space from being reused."""
+        """Plan the reads of the missing sectors that a child layer holds (the bit mask `own`).
+
+        Their blocks are marked as in use, so that their space is not reused meanwhile.
+        """
         visible = own & self._missing
         self._missing ^= visible
         reads: list[FileRead] = []
@@ -105,7 +112,8 @@ class _Read:
         start, end = self.span()
         try:
             await read_into(layer, self._offset_bytes + start, self._into[start:end])
-        except StorageError:  # a bad sector does not matter if another layer hides it
+        # Retry with only the missing sectors, because a bad sector may be hidden by another layer.
+        except StorageError:
             ranges = [*self._ranges(self._missing)]
             if len(ranges) == 1:
                 raise
@@ -113,10 +121,11 @@ class _Read:
                 await read_into(layer, self._offset_bytes + start, self._into[start:end])
 
     async def read_fragments(self) -> None:
-        """Fill in the sectors that were located."""
+        """Read the sectors that `locate_fragments` has found, and fill in the zeroed ones."""
         for start, end in self._ranges(self._zeroes):
             fill_zeroes(self._into[start:end])
-        # A cache miss starts reading in the background, so trying all first overlaps the reads.
+        # Try every read once before waiting for any. Each cache miss starts reading in the
+        # background, so the reads overlap.
         started = [(file, _cache_misses(file, reads)) for file, reads in self._fragments]
         for file, reads in started:
             if misses := _cache_misses(file, reads):

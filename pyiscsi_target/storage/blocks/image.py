@@ -28,7 +28,7 @@ from .parent import parent_zeroes
 from .reader import BlockReader
 from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
 
-BLOCKS_PER_SLICE = 256  # processed before other tasks may run
+BLOCKS_PER_SLICE = 256  # how many blocks are processed before other tasks may run
 
 
 class BlockImage(BlockReader):
@@ -82,16 +82,18 @@ class BlockImage(BlockReader):
     async def _write_first(
         self, block: int, start: int, end: int, data: Sequence[Buffer], *, durable: bool
     ) -> int:
-        """Like `_prepare`, or return 0 after writing `data` as well, durably if required.
+        """Handle a write to a block that has no offset in the table yet.
 
-        It must delay a cancellation until nothing uses `data` any more.
+        Either prepare the range and return the block's file offset, as `_prepare` does, or also
+        write `data`, durably if required, and return 0. A cancellation must be delayed until
+        nothing uses `data` any more.
         """
         return await uninterrupted(self._prepare(block, start, end))
 
     def _write_first_now(
         self, offset_bytes: int, length_bytes: int, data: Sequence[Buffer]
     ) -> bool:
-        """Like `write_now`, for a range that cannot be overwritten in place."""
+        """Try to write, without blocking, a range that cannot be overwritten in place."""
         return False
 
     def _submit_first_write(
@@ -102,11 +104,11 @@ class BlockImage(BlockReader):
         on_complete: OnComplete,
         token: object,
     ) -> bool:
-        """Like `submit_write`, for a write-back write that cannot be made in place."""
+        """Try to submit a write-back write to a range that cannot be overwritten in place."""
         return False
 
     def _writable_in_partial_block(self, block: int, start: int, end: int) -> int:
-        """Like `_writable_position`, for a block that has no offset in the table."""
+        """Return the file offset for overwriting a range of a partially present block, or 0."""
         return self._position_in_partial_block(block, start, end)
 
     @abstractmethod
@@ -177,7 +179,9 @@ class BlockImage(BlockReader):
     ) -> bool:
         """Write within one block. Returns whether the write is known to be durable."""
         extent = (block << self._shift) + start, end - start
-        with self.in_use.using(block):  # before the lookup, or the space could be freed meanwhile
+        # Mark the block as in use before looking it up, so that its space cannot be freed in
+        # between.
+        with self.in_use.using(block):
             file_offset = self.table[block]
             if file_offset <= 0:
                 if all_zero(data) and await self._reads_zero(block, start, end):
@@ -185,7 +189,7 @@ class BlockImage(BlockReader):
                 file_offset = await self._write_first(block, start, end, data, durable=durable)
                 if not file_offset:
                     return durable
-            # If the metadata needs a flush, that covers the data too.
+            # If the metadata is not durable yet, the caller's flush will cover the data too.
             durable = durable and self._metadata_is_durable(*extent)
             if durable or not self._file_write_now(file_offset + start, data):
                 await self.file.write(file_offset + start, data, durable=durable)
@@ -197,7 +201,10 @@ class BlockImage(BlockReader):
         return all(piece.source is Source.ZEROES for piece in pieces)
 
     async def _require_writing(self) -> None:
-        """Call `_begin_writing` if that is still necessary. Raises StorageError (READ_ONLY)."""
+        """Prepare the image for its first write, unless that is done.
+
+        Raises StorageError (READ_ONLY).
+        """
         self._require_writable()
         if not self._writes_now:
             await uninterrupted(self._begin_writing())
@@ -299,7 +306,8 @@ class BlockImage(BlockReader):
             await erase(self.file, file_offset, length_bytes)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        if self.parent is not None:  # otherwise its data would be copied and then zeroed
+        # Zero the range first, or the parent's data would be copied only to be zeroed.
+        if self.parent is not None:
             await self._zero(offset_bytes, length_bytes, keep=True)
         await self._require_writing()
         for block, start, end, _ in self._split(offset_bytes, length_bytes):

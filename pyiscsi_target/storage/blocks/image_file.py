@@ -22,7 +22,7 @@ from .buffers import all_zero
 
 _ERASE_READ_BYTES = 1 << 20
 _ERASE_UNIT_BYTES = 64 << 10
-_SUBMITTED_BYTES_MAX = 128 << 10  # submitting a write copies its data
+_SUBMITTED_BYTES_MAX = 128 << 10  # larger writes are not submitted, because that copies their data
 
 FileRead = tuple[int, memoryview]
 """An offset in the file, and the buffer to fill from there."""
@@ -49,7 +49,7 @@ class ImageFile(Protocol):
 
     @property
     def anchors(self) -> bool:
-        """Whether `zero` and `reserve` allocate space, and `extents` reports it."""
+        """Whether `zero` and `reserve` allocate space, which `extents` then reports as anchored."""
 
     @property
     def size_bytes(self) -> int:
@@ -73,7 +73,7 @@ class ImageFile(Protocol):
         """Fill all of `into`. Raises SHORT if the file ends before it."""
 
     async def read_each(self, reads: Sequence[FileRead]) -> None:
-        """Like `read` for each of them, with one call in a thread."""
+        """Fill the buffer of each of `reads`, with a single call in a thread."""
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer], /) -> bool:
         """Write all buffers if that should not block; otherwise return False."""
@@ -119,7 +119,8 @@ class ImageFile(Protocol):
     async def extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
         """Return the first `limit` extents of the ranges (start, end), one range after the other.
 
-        There are no gaps. Whatever is unknown, or beyond the end of the file, is mapped.
+        The extents leave no gaps. Ranges whose state is unknown, or that are beyond the end of the
+        file, are reported as mapped.
         """
 
     async def send(
@@ -164,7 +165,7 @@ class ImageFile(Protocol):
 async def write_all(file: ImageFile, writes: Iterable[tuple[int, Sequence[Buffer]]]) -> None:
     """Write each (offset, data), in any order. Raises StorageError once all writes have ended.
 
-    Those that cannot run inline are submitted, so that they share a thread.
+    Writes that cannot run inline are submitted, so that they share a thread.
     """
     ended: list[Completion] = []
     progress, submitted = asyncio.Event(), 0
@@ -194,7 +195,8 @@ async def write_all(file: ImageFile, writes: Iterable[tuple[int, Sequence[Buffer
 async def erase(file: ImageFile, offset_bytes: int, length_bytes: int) -> None:
     """Write zeroes over the parts of the range that have data. Raises StorageError.
 
-    Hosts trim all their free space regularly, and most of it is already zero.
+    Reading first avoids most writes: hosts trim all their free space regularly, and most of it is
+    already zero.
     """
     end = offset_bytes + length_bytes
     buffer = memoryview(bytearray(min(length_bytes, _ERASE_READ_BYTES)))

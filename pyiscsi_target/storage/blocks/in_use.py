@@ -7,7 +7,7 @@ from itertools import count
 
 
 class BlocksInUse:
-    """The requests that use the space of blocks.
+    """Tracks which requests are using the file space of each block.
 
     Submitted requests are not tracked individually, to keep them cheap: `drain` waits for them all.
     """

@@ -50,16 +50,18 @@ class Layer(BackingStore):
 
     @abstractmethod
     def file_offset_of(self, offset_bytes: int) -> int:
-        """Return where a sector that `own_sectors` has just reported is, or 0 if its block is zero.
+        """Return the file offset of a sector that `own_sectors` has just reported.
 
-        The offset is valid until the next `await`, or while the block is `in_use`.
+        Returns 0 if its block reads as zeroes. The offset is valid until the next `await`, or while
+        the block is `in_use`.
         """
 
     @abstractmethod
     def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None:
-        """Return a bit for each sector of the range that hides the parent, starting at bit 0.
+        """Return a bit mask of the sectors in the range that do not come from the parent.
 
-        Returns None if the range needs `load`. The disk must have a parent.
+        Bit 0 is the first sector. Returns None if the range needs `load`. The disk must have a
+        parent.
         """
 
     @abstractmethod

@@ -39,7 +39,7 @@ class OwnerMap:
         self._memory_bytes = 0
 
     def next_run_now(self, offset_bytes: int, length_bytes: int) -> tuple[Owner, int]:
-        """Return the owner of the start of the range, and how many of the bytes it owns.
+        """Return the layer that holds the start of the range, and for how many bytes it does.
 
         If that number is 0, the owner is not known until the layers have loaded the window.
         """
@@ -81,7 +81,10 @@ class OwnerMap:
         return True
 
     async def next_run(self, offset_bytes: int, length_bytes: int) -> tuple[Owner, int]:
-        """Return the owner of the start of the range, and its length. Raises StorageError."""
+        """Return the layer that holds the start of the range, and for how many bytes it does.
+
+        Metadata is loaded if necessary. Raises StorageError.
+        """
         while True:
             layer, length = self.next_run_now(offset_bytes, length_bytes)
             if length:

@@ -1,4 +1,4 @@
-"""The zeroes of the parent of a differencing disk, and copies from it. `owners` reads it.
+"""Finds the zeroes in a differencing disk's parent, and copies from it. `owners` reads its data.
 
 The parent may be smaller than the child, and reads as zeroes beyond its end. A parent of None
 behaves like an empty one. The caller decides which parts of the child hide the parent.
@@ -15,7 +15,7 @@ async def share_parent(
     destination: BackingStore,
     at_bytes: int,
 ) -> int:
-    """See `BackingStore.share`."""
+    """Copy a range of the parent to another store, like `BackingStore.share`."""
     if parent is None or offset_bytes >= parent.size_bytes:
         return 0
     length_bytes = min(length_bytes, parent.size_bytes - offset_bytes)

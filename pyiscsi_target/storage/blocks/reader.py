@@ -69,7 +69,7 @@ class BlockReader(Layer):
         """Return the sources of bytes [start, end) of the block, or None if it needs `_load`."""
 
     def _own_sectors(self, block: int, start: int, end: int) -> int | None:
-        """Like `own_sectors`, for bytes [start, end) of the block."""
+        """Return a bit mask of the sectors in [start, end) of the block that are not inherited."""
         pieces, size = self._pieces(block, start, end), self.capabilities.logical_block_bytes
         return None if pieces is None else own_sectors_of(pieces, size)
 
@@ -93,7 +93,10 @@ class BlockReader(Layer):
             position += stop - start
 
     async def _known_pieces(self, block: int, start: int, end: int) -> list[Piece]:
-        """Like `_pieces`, but loads missing metadata. Raises StorageError."""
+        """Return the sources of bytes [start, end) of the block, loading metadata if needed.
+
+        Raises StorageError.
+        """
         while (pieces := self._pieces(block, start, end)) is None:
             self.loads += 1
             await self._load(block)
@@ -112,7 +115,9 @@ class BlockReader(Layer):
     def file_offset_of(self, offset_bytes: int) -> int:
         block, start = offset_bytes >> self._shift, offset_bytes & self._mask
         pieces = self._pieces(block, start, start + self.capabilities.logical_block_bytes)
-        if pieces is None:  # a flush has failed, so the page cache may have dropped the sector
+        # The metadata is unavailable only after a failed flush, when the page cache may have
+        # dropped the sector.
+        if pieces is None:
             raise FlushFailed(StorageFault.MEDIUM, f"{self.file.name}: a flush has failed")
         return pieces[0].at_bytes
 
@@ -183,7 +188,10 @@ class BlockReader(Layer):
         return position > 0 and self.file.submit_read(position, length_bytes, on_complete, token)
 
     def _position_in_partial_block(self, block: int, start: int, end: int) -> int:
-        """Return the file offset of [start, end) if it is loaded and all in the block, or 0."""
+        """Return the file offset of [start, end) in a partially present block.
+
+        Returns 0 unless the metadata is loaded and the whole range is one piece of the file.
+        """
         pieces = self._pieces(block, start, end) if end <= self.block_bytes else None
         if pieces is None or len(pieces) != 1 or pieces[0].source is not Source.FILE:
             return 0
@@ -267,7 +275,10 @@ class BlockReader(Layer):
             yield offset, piece.length_bytes, piece.source
 
     async def own_pieces(self, offset: int, end_bytes: int) -> AsyncIterator[tuple[int, Piece]]:
-        """Like `own_runs`, with the positions in the file. The image must not be in use."""
+        """Yield (offset, piece) for the pieces that do not come from the parent.
+
+        The image must not be in use, because the pieces contain positions in its file.
+        """
         while offset < end_bytes:
             for piece in await self.next_pieces(offset, end_bytes):
                 if piece.source is not Source.PARENT:

@@ -4,11 +4,12 @@ from array import array
 
 from ...util.rounding import div_round_up
 
-UNKNOWN = 0  # the format has not loaded it yet
+UNKNOWN = 0  # the entry of a block that the format has not loaded yet
 
-PAGE_SHIFT = 16  # 65536 blocks, 512 KiB of table
+PAGE_SHIFT = 16  # a page has the entries of 65536 blocks, and takes 512 KiB
 PAGE_MASK = (1 << PAGE_SHIFT) - 1
-# One byte records whether any block of a group has been set. Larger tables have larger groups.
+# Blocks are grouped, and one byte per group records whether any of its blocks has been set. Larger
+# tables have larger groups.
 _GROUP_SHIFT_MIN, _GROUP_SHIFT_MAX = 4, 13
 _GROUP_COUNT_BITS = 12
 
@@ -58,11 +59,11 @@ class BlockTable:
         self._touched[block >> self._group_shift] = touched
 
     def touch(self, block: int) -> None:
-        """Exclude a block from `filler_run` without setting it, as for one that is not loaded."""
+        """Exclude a block from `filler_run` without setting it, such as a block not yet loaded."""
         self._touched[block >> self._group_shift] = 1
 
     def filler_run(self, block: int) -> int:
-        """Return how many blocks, starting at `block`, have never been set or touched."""
+        """Return how many blocks from `block` on are known to still have the `filler` value."""
         if self._touched[block >> self._group_shift]:
             return 0
         group = self._touched.find(1, block >> self._group_shift)
