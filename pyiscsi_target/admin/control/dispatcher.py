@@ -156,7 +156,7 @@ class Dispatcher:
                 return response
 
     def _progress(self, request: Request, client: Client) -> Callable[[int, int], None]:
-        """Return the `on_progress` of a handler, which stops it if its client has disconnected."""
+        """Return an `on_progress` callback that aborts the handler if its client has left."""
         due_s = 0.0
 
         def report(done_bytes: int, total_bytes: int) -> None:
@@ -217,4 +217,6 @@ class Dispatcher:
         finally:
             for event in events:
                 event.cancel()
-            await asyncio.wait(events)  # the reader must be free before a handler uses it
+            # Wait for the cancelled tasks to end, because one of them reads from the client's
+            # connection, which the handler may need next.
+            await asyncio.wait(events)

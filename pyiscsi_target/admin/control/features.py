@@ -76,7 +76,7 @@ class Features:
         if arguments.get("defer"):
             self.require("deferred keys")
         is_plain_reload = request == "reload" and "candidate" not in arguments
-        # A plain reload has had a dry run in every version.
+        # Every version supports the dry run of a reload without a `candidate`.
         if arguments.get("dry_run") and not is_plain_reload:
             self.require("--dry-run")
 

@@ -12,9 +12,9 @@ from ...util.remedy import COMMANDS, Remedy
 Json = dict[str, Any]
 
 OR_FORCE = ", or use --force"
-"""Ends each reason why a request needs `force`. The web UI shows a check box instead."""
+"""The suffix of each message that asks for `force`. The web UI shows a check box instead."""
 THEN_CONNECTED = ", then use --connected"
-"""Ends the reason why a restore needs `connected`."""
+"""The suffix of the message that asks for `connected` before a restore."""
 
 on_progress: ContextVar[Callable[[int, int], None] | None] = ContextVar("on_progress", default=None)
 """Receives (bytes done, total bytes) of a long request, and raises ExpectedError to cancel it.

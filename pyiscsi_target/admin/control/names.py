@@ -105,7 +105,7 @@ def expand_name(
 
 
 class Namesakes:
-    """Finds the nodes whose short name `expand_name` gives to another initiator.
+    """Finds the nodes whose short name `expand_name` would resolve to a different initiator.
 
     `node1` expands to a name that ends with `:node1`, even if the real node has since appeared as
     `node1.corp.example`, or under a naming authority other than the Windows one that was assumed.
@@ -144,7 +144,8 @@ def initiator_name(text: str) -> str:
     """
     if not text.strip():
         raise ValueError("must not be empty")
-    words = copied_names(text)  # a port name contains commas, and is left as it is
+    # Text that splits into several words, such as a port name with its commas, is kept whole.
+    words = copied_names(text)
     name = words[0] if len(words) == 1 else text.strip()
     with suppress(ValueError):
         name = _from_microsoft_id(name) or name

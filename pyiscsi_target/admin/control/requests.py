@@ -83,7 +83,7 @@ class RecordEventRequest(Request):
 class ValidationRequest(Request):
     target: str
     run: str
-    """Identifies the validation."""
+    """Identifies one run of the validator."""
     peer: str | None = None
     """The local address and port of a connection that is about to log in."""
     result: str | None = None
@@ -192,7 +192,7 @@ class AdoptIdentityRequest(DiskRequest):
 
 class RestoreIdentityRequest(Request):
     identities: dict[str, dict[str, str]]
-    """By disk: its former seed, serial, vendor and product, or nothing to keep the current ones."""
+    """By disk: the seed, serial, vendor and product to restore. If empty, they stay unchanged."""
     force: bool = False
     dry_run: bool = False
 
@@ -232,7 +232,10 @@ class ChangeSnapshotRequest(Request):
 
 class RescueRequest(Request):
     disks: list[str] = Field(default_factory=list)
-    """Empty for all disks that have lost a file, unless another file has taken its path."""
+    """The disks to rescue.
+
+    Empty selects all disks that have lost a file, unless another file has taken that file's path.
+    """
     dry_run: bool = False
 
     def scope(self) -> Scope:
@@ -261,7 +264,7 @@ class BackupRequest(Request):
     bitmaps: bool = False
     """The client accepts dirty bitmaps in the stream."""
     yields: bool | None = None
-    """Whether to end the backup when a server wants to start. The oldest clients omit this."""
+    """Whether to end an offline backup when a server starts. The oldest clients omit this."""
     dry_run: bool = False
 
     def scope(self) -> Scope:
@@ -272,7 +275,7 @@ class RestoreDiskRequest(DiskRequest):
     size_bytes: int
     force: bool = False
     connected: bool = False
-    """Proceed although initiators are connected, but not during a backup."""
+    """Restore even if initiators are connected. A running backup still prevents the restore."""
     file_is_missing: bool = False
     """The client will create a new file, so the disk need not be writable."""
     new_image: str | None = None
@@ -281,7 +284,10 @@ class RestoreDiskRequest(DiskRequest):
     If it is set, no data follows the request.
     """
     estimate: bool = False
-    """Only check that the content would fit. Needs `spare_blocks` in a dry run."""
+    """Only check that the content would fit.
+
+    A server supports this if its response to a dry run has `spare_blocks`.
+    """
 
 
 class ForgetChangesRequest(Request):
@@ -350,7 +356,7 @@ class StartOperationRequest(OperationRequest):
 
 class ReloadRequest(Request):
     config: str | None = None
-    """The file that the operator means, which must be the server's."""
+    """The config file that the command was given, which must be the one that the server uses."""
     candidate: str | None = None
     """With `dry_run`, a file to evaluate instead of the config."""
     ignore_reservations: list[str] = []
@@ -363,7 +369,7 @@ class ReloadRequest(Request):
     A disk is reopened if its file was replaced or, with `force`, if it has failed.
     """
     only_access: bool = False
-    """Ignored. Older commands do not name their `access_keys`, so they get all edits or none."""
+    """Ignored. Older commands send it without `access_keys`, so all edits apply or none."""
     access_keys: list[Annotated[list[str | None], Field(min_length=3, max_length=3)]] = []
     """Apply only these keys, and leave all other edits pending. See `AccessKey`."""
     offers_force: bool = False

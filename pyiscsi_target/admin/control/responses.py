@@ -25,11 +25,13 @@ class RestoreDiskResponse(Response):
     """The state of a disk before a backup is restored into it."""
 
     users: list[str]
-    harmful: str | None  # why the restore needs another option
+    harmful: str | None  # why the restore requires `force` or `connected`
     size_bytes: int
     is_open: bool
     has_lost_parent: bool = False  # older servers omit it
-    spare_blocks: int | None = None  # only in a dry run on an open file; older servers omit it
+    # The free space for the restore, in blocks. Only in a dry run on an open file, and older
+    # servers omit it.
+    spare_blocks: int | None = None
 
 
 class SnapshotSizes(Response):

@@ -427,9 +427,9 @@ class NotificationReport(TypedDict):
     error: str | None
     """why messages are waiting to be delivered; null if none are"""
     last_attempt: str | None
-    """when the last message or test was sent; null if none has been since its last change"""
+    """when the last message or test was sent; null if none since the notification was changed"""
     last_error: str | None
-    """why that one failed; null if it was delivered"""
+    """why the last attempt failed; null if it was delivered"""
     warning: str | None
     """why its URL is ambiguous; null if it is not"""
 
