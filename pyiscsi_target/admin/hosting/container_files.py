@@ -18,7 +18,8 @@ from ...util.os_errors import VOLUME
 
 STATE_DIR = ("server", "state_dir")
 
-_roots_at_start: dict[str, str] = {}  # by mount point
+# The source path of each mount when the server started, by mount point.
+_roots_at_start: dict[str, str] = {}
 
 
 def remember_mounts() -> None:
@@ -44,7 +45,7 @@ def stale_files(config: Config, file: Path) -> list[str]:
 
 
 def _is_replaced(mount: MountEntry) -> bool:
-    """Return whether the old file was deleted, or renamed to a backup as by `sed -i.bak`."""
+    """Return whether a mounted file was deleted on the host, or renamed as by `sed -i.bak`."""
     first_root = _roots_at_start.get(mount.point, mount.root)
     return mount.root.endswith("//deleted") or Path(mount.root).name != Path(first_root).name
 

@@ -165,6 +165,7 @@ def _warnings(messages: Iterable[Message]) -> Iterator[Finding]:
 
 def warning_text(key: KeyPath, why: str) -> str:
     """Return a warning about a config key as a sentence."""
-    # Without its index, a warning stays the same when other entries are removed.
+    # Omit list indexes from the key, so that the warning stays the same when other entries are
+    # removed.
     name = spell(tuple(part for part in key if isinstance(part, str))) or "config"
     return f"Warning for {name}: {why}."

@@ -6,7 +6,8 @@ from pathlib import Path
 from ...config.model import Authentication, Config
 from ...storage.schemes import image_path
 
-FLUSH_S = 60  # for flushing the disks, after `drain_timeout_s` for the initiators
+# The time that a stopping service gets to flush its disks, in addition to `drain_timeout_s`.
+FLUSH_S = 60
 
 
 def image_directories(config: Config, base_dir: Path) -> set[Path]:

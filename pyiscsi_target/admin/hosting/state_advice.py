@@ -65,7 +65,8 @@ class _ServedImages:
         if own and has_same_path(own.last_image, here) and not own.last_image.has_new_owner:
             return None  # the usual case, which needs no access to the image
         image = Path(str(here.path))
-        former = self._by_mark.get(file_mark(image))  # its file may have been renamed too
+        # Look the image up by its file mark first, because the file may have been renamed too.
+        former = self._by_mark.get(file_mark(image))
         is_at_known_path = bool(self._paths & {here.path, here.relative})
         if former is None and is_at_known_path and not self._is_new(disk):
             known_names = self._known.names_of(image)

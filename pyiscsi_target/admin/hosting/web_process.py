@@ -53,7 +53,8 @@ def token_of(state_dir: Path, name: Path = TOKEN_FILE) -> str:
     """Return a token, generating it on first use. Only the owner can read it. Raises OSError."""
     entry = state_dir / name
     path = private_folder_of(state_dir) / name
-    for file in (entry, path):  # files have no mode on Windows
+    # Protect the token with a private directory, because files have no mode on Windows.
+    for file in (entry, path):
         make_private_directory(file.parent, exist_ok=True)
     if path != entry:
         _move_token(entry, path)
@@ -196,7 +197,10 @@ class WebProcess:
                 raise
 
     def _prepare_https(self, https: Https, state_dir: Path, host: str) -> "Loaded":
-        """Load the certificate here too, so that the server reports its errors and fingerprint."""
+        """Pass the HTTPS settings to the web process, and return the loaded certificate.
+
+        The server loads the certificate too, so that it can report its errors and fingerprint.
+        """
         files = {"certificate": https.certificate_file, "private_key": https.key_file}
         paths = {key: file and str(file.absolute()) for key, file in files.items()}
         self._settings["https"] = {**paths, "host": host}

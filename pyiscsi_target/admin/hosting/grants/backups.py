@@ -80,7 +80,8 @@ def _files_of(entry: Path, account: Account) -> Iterator[_File]:
 def _tree(descriptor: int, path: Path, account: Account) -> Iterator[_File]:
     """Yield all files of a tree, each directory after its entries.
 
-    The caller hands each one over, so a directory stays root's while its entries are opened.
+    The caller changes each file's owner as it is yielded, so this order ensures that root still
+    owns a directory while its entries are opened.
     """
     may_give = _may_give(descriptor, account)
     if may_give and stat.S_ISDIR(os.fstat(descriptor).st_mode):

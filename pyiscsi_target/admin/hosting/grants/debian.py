@@ -97,7 +97,8 @@ def lacking(named: Mapping[Path, Access], needs: Mapping[Path, Access]) -> Itera
             continue
         seen.add(path)
         contents = [other for other in paths.values() if other != path and other.parent == path]
-        if contents and access == _READ:  # reading a file needs no access to its neighbors
+        # Skip a directory that is needed only for reading named files: each gets its own grant.
+        if contents and access == _READ:
             continue
         for step in _plan_or_warn(path, access, contents, granted):
             if step.access:
@@ -179,7 +180,7 @@ def _require_reachable(path: Path, granted: set[Path], *, writes: bool) -> None:
 
 
 def _is_usable_read_only(directory: Path, access: Access, contents: list[Path]) -> bool:
-    """Return whether the service can do without write access, as when its images all exist."""
+    """Return whether read access to a directory is enough, as when its images all exist."""
     if contents:
         all_exist = all(os.path.isfile(file) for file in contents)
         return all_exist and _passes("x", directory)
@@ -312,7 +313,8 @@ def _is_only_for_root(path: Path) -> bool:
     is_other_group = status.st_gid not in (0, service.group)
     if is_other_group and group_name(status.st_gid) is not None:
         return False
-    # With an ACL, the group's bits limit all of its entries.
+    # If the path has an ACL, its group bits are the mask of all entries, so changing them would
+    # affect the other users that the ACL names.
     return posix_acl.named_ids(path) <= {service.user}
 
 
@@ -339,7 +341,7 @@ def _nearest_existing(path: Path) -> Path:
     return path
 
 
-# Asking the service
+# Testing access as the service's user
 
 
 def _rights(path: Path, access: Access) -> str:
@@ -353,9 +355,10 @@ def _rights(path: Path, access: Access) -> str:
 
 
 def _passes(tests: str, path: Path) -> bool:
-    """Run test(1) as the service, so that its groups, ACLs and NFS servers count.
+    """Return whether test(1) passes for the service, so that groups, ACLs and NFS all count.
 
-    Each letter of `tests` is an option: "d" for a directory, "O" for its own file, or a right.
+    Each letter of `tests` is an option: "d" for a directory, "O" for a file that the service owns,
+    or a permission.
     """
     script = " && ".join(f'test -{letter} "$0"' for letter in tests)
     result = run_as_service("/bin/sh", "-c", script, path.absolute())

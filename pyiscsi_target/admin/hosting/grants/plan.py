@@ -97,7 +97,8 @@ class Grant:
         sid = service_sid(self.service)
         for path in (self.path, *self.private):
             undo.callback(_restore_acl, path, sddl := security.sddl_of(path))
-            if self.access == Access.CREATE:  # the rest of the drive must not inherit it
+            # CREATE is granted on the root of a drive, whose content must not inherit the entry.
+            if self.access == Access.CREATE:
                 security.set_dacl(path, f"{sddl}(A;;{self.access:#x};;;{sid})")
             else:
                 security.grant(path, sid, self.access)
@@ -220,7 +221,8 @@ def for_change(
     elevation.
     """
     if named and may_grant and root_grants.applies_to(file):
-        # Unlike on Windows, a parent inherits nothing from its directory.
+        # Each parent image needs its own grant, because unlike on Windows, a file does not inherit
+        # access from its directory.
         parents = (
             resolved(disk.differencing_of) for disk in new.disks.values() if disk.differencing_of
         )
@@ -312,7 +314,10 @@ def awaits_grants(response: ReloadResponse, grants: Sequence[Grant]) -> bool:
 
 
 def _needs(config: Config, file: Path) -> Needs:
-    """Return the local paths that the service uses. Only writable directories may be missing."""
+    """Return the access that the service needs, by local path.
+
+    Paths that do not exist are omitted, except for directories that the service writes to.
+    """
     readable = requirements.parent_directories(config) | requirements.secret_files(config)
     needs = dict.fromkeys(filter(os.path.exists, readable), _READ)
     for disk in config.disks.values():  # an image that was moved keeps its old ACL
@@ -400,7 +405,7 @@ def _allows(path: Path, access: Access, sids: Sequence[str]) -> bool:
 
 
 def _has_access(service: str, path: Path, access: Access) -> bool:
-    """Return whether the service can use a path, or create it, if only as a member of a group."""
+    """Return whether the service can use or create a path, directly or through its groups."""
     existing = next(
         (ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor)), path
     )

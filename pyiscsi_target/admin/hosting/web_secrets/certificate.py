@@ -144,7 +144,7 @@ class Certificate:
     def _generate(self, host: str | None) -> None:
         key, start = self._key(), datetime.now(UTC) - _CLOCK_SKEW
         serial = x509.random_serial_number()
-        # Clients find a trusted certificate by its subject, so each one needs its own.
+        # Clients look up a trusted certificate by its subject, so the subject must be unique.
         name = f"pyiscsi-target {serial & 0xFFFFFFFF:08x}"
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         certificate = (

@@ -111,7 +111,10 @@ class PasswordStore:
     # The password
 
     def has_password(self) -> bool:
-        """Return whether there is a password file. A damaged one must not reopen the setup."""
+        """Return whether there is a password file.
+
+        A damaged file counts too, so that it does not allow a new first password to be set.
+        """
         return os.path.lexists(self._password)
 
     def password(self) -> PasswordHash | None:
@@ -120,7 +123,7 @@ class PasswordStore:
             return _read(self._password, PasswordHash)
 
     def change_password(self, old: PasswordHash, new: PasswordHash) -> bool:
-        """Replace the password and end all sign-ins, unless it is no longer `old`."""
+        """Replace the password and end all sign-ins. Return False if it is no longer `old`."""
         with self._lock:
             if _read(self._password, PasswordHash) != old:
                 return False
