@@ -26,13 +26,14 @@ Message = Mapping[str, str]  # title, body, type and link
 _INVALID = "the URL is incomplete or invalid for this service"
 _DISCORD_LENGTH = 1900  # Discord's limit of 2000 characters, less room for the link
 _TEXT, _MARKDOWN = apprise.NotifyFormat.TEXT, apprise.NotifyFormat.MARKDOWN
-# A payload extra of Apprise's JSON service removes a key if it is empty, or else renames it.
+# Removes all keys except the message from Apprise's JSON payload. An empty value removes its key,
+# and any other value would rename it.
 _ONLY_MESSAGE = dict.fromkeys(("version", "title", "type", "attachments"), "")
 
 
 def _instantiate(url: str, format: str, path: str | None) -> Any:
     """Return Apprise's service for a URL, or None. `path` is a webhook's exact path and query."""
-    # Without these, messages would make their readers load icons from GitHub.
+    # Clear the image URLs. Otherwise, messages would make their readers load icons from GitHub.
     asset = apprise.AppriseAsset(app_id="pyiscsi-target", image_url_mask="", image_url_logo="")
     asset.app_desc, asset.async_mode = asset.app_id, False
     service: Any = apprise.Apprise.instantiate(url, asset)
@@ -125,7 +126,8 @@ def _render(format: str, message: Message) -> tuple[str, str]:
     title, body, link = message["title"], message["body"], message.get("link", "")
     if format in ("slack", "discord"):  # these have no title
         body = f"{title.partition(': ')[0]}: {body}"
-    if format == "slack":  # Mattermost takes a plain @channel as a mention
+    # Mattermost also uses Slack's format, and takes a plain @channel as a mention.
+    if format == "slack":
         body = body.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
         body = body.replace("@", "@\N{ZERO WIDTH SPACE}").replace("](", "]\N{ZERO WIDTH SPACE}(")
     elif format == "discord":
@@ -170,7 +172,8 @@ def send(
             if sender.notify(body, title, notify_type=kind, body_format=markup):
                 del failures[key(name)]
                 continue
-        # In a malformed URL, a part of the password could be taken for an address.
+        # Name the failed address only if it comes from the URL's query. In a malformed URL, a part
+        # of the password could be taken for an address.
         is_named = hasattr(service, "bcc") and name in unquote(urlsplit(url).query)
         is_own = is_named and len(targets) > 1 and not diagnosis.affects_all
         failures[key(name)] = f"{name}: {diagnosis.reason}" if is_own else diagnosis.reason

@@ -39,7 +39,7 @@ ALL = ""
 
 
 class Severity(IntEnum):
-    """The types of message that Apprise knows. A message has the highest of its entries."""
+    """Apprise's message types. A message has the highest severity among its entries."""
 
     INFO = 0
     SUCCESS = 1
@@ -58,7 +58,10 @@ TEST = [Entry("This is a test. Notifications are working.", Severity.INFO)]
 
 
 class Delivery:
-    """Runs the processes. The methods that send block, and several may run at the same time."""
+    """Runs the child processes that deliver notifications.
+
+    The methods that send are blocking, and several may run at the same time.
+    """
 
     def __init__(self) -> None:
         self.web_url: Callable[[], str | None] = lambda: None  # the web UI's URL, without a token
@@ -81,7 +84,7 @@ class Delivery:
     def to_recipient(
         self, recipient: Recipient, entries: Mapping[str, Sequence[Entry]]
     ) -> dict[str, str]:
-        """Send each target its entries. If there are none, only check the URL.
+        """Send the entries for each target (a mailbox or chat), or without any only check the URL.
 
         Return the targets that have not received their entries, and why.
         """
@@ -137,7 +140,7 @@ class Delivery:
 
 
 def reason_of(failures: Mapping[str, str]) -> str:
-    """Combine the reasons why targets have failed."""
+    """Join the distinct reasons why the delivery to some mailboxes or chats has failed."""
     return "; ".join(dict.fromkeys(failures.values()))[:_OUTPUT_LENGTH]
 
 
@@ -203,7 +206,7 @@ def _mail(subject: str, text: str) -> bytes:
 
 
 def _mail_domain(host: str) -> str:
-    """Return the host name in the form that an email address requires, if it has one."""
+    """Return the host name as the domain of an email address, or "localhost" if it is invalid."""
     with suppress(UnicodeError):
         if _DOMAIN.fullmatch(domain := host.encode("idna").decode()):
             return domain

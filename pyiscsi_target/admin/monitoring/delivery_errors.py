@@ -74,7 +74,7 @@ class Diagnosis(logging.Handler):
         return self._found is not None and not self._was_reached
 
     def emit(self, record: logging.LogRecord) -> None:
-        # Apprise logs while it handles an exception.
+        # Apprise logs while it handles an exception, so that exception is the failure's cause.
         self._found = self._found or _describe(sys.exception())
 
     def _watch_requests(self) -> None:
@@ -92,7 +92,7 @@ class Diagnosis(logging.Handler):
         requests.Session.send = send_once  # type: ignore[method-assign,assignment]
 
     def _watch_mail_connections(self) -> None:
-        """Tell a port with the wrong kind of TLS from a server that cannot be reached."""
+        """Patch `smtplib` to distinguish a wrong TLS mode from an unreachable mail server."""
         smtp: Any = smtplib.SMTP
         connect, get_socket = smtp.connect, smtp._get_socket
 

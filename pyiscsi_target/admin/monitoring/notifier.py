@@ -34,8 +34,8 @@ COLLECT_S = 5.0  # alerts within this time share a notification
 INTERVAL_S = 60.0  # minimum time between two notifications
 RETRY_MAX_S = 3600.0
 KEPT_MAX = 1000  # alerts that wait for the next notification
-# The timeout for saving `last_run`, because the state directory's failure may be what the alert is
-# about.
+# Saving `last_run` before a notification has this timeout, because the alert may be about a failure
+# of the state directory itself.
 _NOTE_S = 5.0
 _FAILED = "notification_failed"
 _PROGRAM = ""  # the name of `on_problem` among the recipients
@@ -52,7 +52,7 @@ class LastDelivery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Backlog:
-    """What the targets of one recipient have not received, and why."""
+    """The entries that each mailbox or chat of one recipient has not received, and why."""
 
     entries: dict[str, list[Entry]]  # newest first
     failure: str
@@ -64,7 +64,8 @@ class _Queue:
 
     begun: list[Alert] = field(default_factory=list)
     ended: list[Alert] = field(default_factory=list)
-    takeovers: dict[tuple[str, str], list[str]] = field(default_factory=dict)  # by old, new owner
+    # The disks that have failed over, by (old owner, new owner).
+    takeovers: dict[tuple[str, str], list[str]] = field(default_factory=dict)
     unclean_stop: str | None = None
 
     def initiators(self) -> set[str]:
@@ -117,7 +118,7 @@ class Notifier:
         self.last_deliveries: dict[str, LastDelivery] = {}  # by notification
         self.last_run: LastRun | None = None
         self.short_names: Callable[[set[str]], Mapping[str, str]] = lambda names: {}
-        """Returns the short names of these initiators, and of all that the web UI shows."""
+        """Returns the short names of the given initiators, plus those that the web UI shows."""
         self.dismissed: set[tuple[str, str | None]] = set()
         """The kinds and subjects of just dismissed alerts, which are not reported as resolved."""
         self._queue = _Queue()
@@ -159,7 +160,7 @@ class Notifier:
         return alert.kind != "unclean_stop"  # `last_run` decides when to report that
 
     def recipients(self) -> set[str]:
-        """Return the names of the usable notifications, and "" if there is a program."""
+        """Return the names of the usable notifications, plus "" if `on_problem` is set."""
         config = self._config()
         names = {
             name
@@ -254,7 +255,7 @@ class Notifier:
         await asyncio.sleep(INTERVAL_S)
 
     async def _deliver_to(self, name: str, new: list[Entry]) -> None:
-        """Send each target of a recipient the new entries and its own backlog."""
+        """Send each mailbox or chat of a recipient the new entries, and those it has missed."""
         old = {ALL: [], **(self._backlogs[name].entries if name in self._backlogs else {})}
         entries = {target: [*new, *backlog] for target, backlog in old.items() if new or backlog}
         if not entries:

@@ -20,7 +20,7 @@ from ..control.schema import Event
 
 EVENTS_MAX = 500  # in each group
 MERGED_S = 3600.0  # how recent an event of an earlier run must be to merge with a repeat
-_FIELD_LENGTH = 1000  # in the history
+_FIELD_LENGTH = 1000  # the longest text field that the history stores, in characters
 
 _logger = logging.getLogger(__package__.partition(".")[0])
 

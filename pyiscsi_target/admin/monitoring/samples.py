@@ -65,7 +65,8 @@ class Samples:
         }
 
         def encode() -> Iterator[object]:
-            numbers: dict[str, int] = {}  # a disk's name is spelled out only once
+            # To save space, each disk's name is stored once, and later samples use its number.
+            numbers: dict[str, int] = {}
             for span, samples in spans.items():
                 for sample in samples:
                     disks = [numbers.get(disk, disk) for disk in sample.disks]
@@ -125,7 +126,10 @@ class Samples:
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """The active disks, with `_FIELDS` values for each. A latency may be NaN."""
+    """The I/O rates and latency of each active disk at one time.
+
+    `values` has `_FIELDS` numbers per disk. A latency may be NaN.
+    """
 
     time_s: float
     disks: tuple[str, ...]

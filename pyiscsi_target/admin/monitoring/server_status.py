@@ -362,7 +362,8 @@ class ServerStatus:
             for rule in target.initiators
             if rule.name is not None and not is_pattern(rule.name)
         }
-        # If the real nodes have other names, unused placeholders do not count as missing.
+        # The example initiator names that `init` writes do not count as missing if they have never
+        # logged in and real nodes have other names.
         if connected - PLACEHOLDERS or named - PLACEHOLDERS:
             named -= self._unused_placeholders
         registered = {

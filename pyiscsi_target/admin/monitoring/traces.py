@@ -33,7 +33,8 @@ ROUTINE_QUEUE_LENGTH = 5_000
 BATCH_LENGTH = 32  # about half a millisecond of decoding
 # Pause this many times as long as a batch took, so that a trace uses at most a tenth of the time.
 PAUSE_FACTOR = 9
-PAUSE_MAX_S = 0.1  # a batch also seems long if the process was suspended during it
+# The pause is limited, because a batch also seems slow if the process was suspended during it.
+PAUSE_MAX_S = 0.1
 
 
 @dataclass(slots=True)

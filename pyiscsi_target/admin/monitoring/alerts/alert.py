@@ -105,7 +105,8 @@ class Alert:
     kind: str
     text: str  # complete sentences
     remedy: str  # complete sentences
-    command: Remedy | str | None = None  # applies the remedy; a string only if no action does
+    # The action that applies the remedy, or a shell command if there is no such action.
+    command: Remedy | str | None = None
     disk: str | None = None
     initiator: str | None = None
     port: str | None = None  # the initiator port of a stale registration
@@ -118,7 +119,8 @@ class Alert:
     others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
     extent: int = 1  # how much has failed; the alert is reported again if this grows
     is_harmless: bool = False  # nothing is harmed now, so it is a warning whatever its kind
-    settles_s: float = 0.0  # delays its report while better advice is being searched for
+    # How long to delay reporting this alert while a search may find a better remedy.
+    settles_s: float = 0.0
     ended_because: str | None = None  # why it has ended, if it was not resolved
 
     @property

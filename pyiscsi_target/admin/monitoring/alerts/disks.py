@@ -119,7 +119,8 @@ class DiskAlerts:
         text = f'The drive of disk "{disk.name}" was disconnected or unmounted.'
         if not disk.unit.read_only:
             text += " Writes that were not flushed may be lost."
-        # This is part of the text, because a notification may then be the operator's only advice.
+        # Put this advice in the text, because the operator may see only a notification if the state
+        # directory is gone too.
         text += (
             " If state_dir was on that drive too, commands cannot reach the server, so follow"
             ' "A drive was disconnected" under Emergencies in the manual.'

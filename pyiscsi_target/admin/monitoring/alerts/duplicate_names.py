@@ -21,7 +21,8 @@ from ....server.sessions import Session, SessionKey
 from ....server.transport.liveness import PATH_TIMEOUT_S
 from .flapping import IPXE_ISID
 
-RETURNS_MIN = 2  # from a to b, back to a, and back to b
+# An alert needs this many returns to an earlier address, as in the sequence A, B, A, B.
+RETURNS_MIN = 2
 # An alert needs this many replacements of a session that was in use, in different seconds.
 REPLACEMENTS_MIN = 4
 # The returns or replacements must fall within this time. Initiators reconnect within seconds.
@@ -62,7 +63,8 @@ class DuplicateNames:
         if session.login_result.isid.startswith(IPXE_ISID):
             return  # iPXE abandons its session at every boot
         recent = self._replaced.pop(session.key, None) or deque(maxlen=REPLACEMENTS_MIN)
-        # Clones keep replacing each other, whereas a program that reconnects is done in a moment.
+        # Count at most one replacement per second, because clones keep replacing each other,
+        # whereas a program that reconnects several times is done in a moment.
         if not recent or recent[-1][0] < self._now_s:
             recent.append((self._now_s, session.address))
         self._replaced[session.key] = recent

@@ -151,7 +151,7 @@ class FlappingPaths:
         )
         if is_replaced or reason in PATH_FAILURES:
             host = self._host(session, connection)
-            # One outage closes all sessions that the host has on this path.
+            # One outage closes all sessions that the host has on this path, so count it once.
             if not host.lost_at_s or connection.received_at_s >= host.lost_at_s[-1]:
                 host.lost_at_s.append(self._now_s)
             if traffic is not None:

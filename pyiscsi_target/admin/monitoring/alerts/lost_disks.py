@@ -139,8 +139,8 @@ class LostDisks:
         # If `_found` was replaced meanwhile, this result is outdated and another search follows.
         if self._found is last:
             self._found = replace(found, not_ready=not_ready, wrong_times=())
-        # Discard untrustworthy times. Otherwise, the alert would change once the clock is
-        # corrected.
+        # Erase each disk's `began_s` if it cannot be trusted. Otherwise, the disk's alert would
+        # change once the clock is corrected.
         for disk in found.wrong_times:
             with suppress(ControlError):
                 await self._change_record(disk, IdentityRecord(began_s=None))
@@ -297,7 +297,7 @@ def _with_copies(alert: Alert, loss: _Loss, absent: Absent, config_file: str) ->
     )
 
 
-# The search, which blocks
+# Searching the backups (blocking)
 
 
 def _find(
@@ -332,7 +332,8 @@ def _find(
     for backup in remembered:
         if backup in unplugged:
             absent.setdefault(backup.path.parent, time_of(backup))
-    # A link may lead to a destination that was read under another name.
+    # List the destinations without backups. Check each one again, because it may be a link to a
+    # destination that was read under another name.
     awaited = [
         directory
         for directory in without_backups(results, backups)
@@ -383,7 +384,8 @@ def _is_unplugged(
     }
     if backup.manifest is None or backup.manifest.destination in ids:
         return False
-    # A destination keeps its lock file when its last backup is deleted. A mount point has none.
+    # An emptied destination keeps its lock file, whereas the mount point of an absent drive has no
+    # such file.
     is_emptied = os.path.exists(folder / LOCK) and without_backups([folder], available)
     return not is_emptied
 
@@ -413,7 +415,7 @@ def _is_lost(image: Path, names: SimilarNames) -> bool:
 
 
 def _copy_to_restore(disk: str, config: Config, catalog: Catalog) -> Image | None:
-    """Return the newest good copy that a restore would accept. It rejects most namesakes."""
+    """Return the newest good copy that a restore would accept, which excludes most namesakes."""
     copies = catalog.copies(disk, config.disks[disk].path)
     namesakes = (copy for copy in copies.namesakes if copy.disk == disk)
     accepted = (copy for copy in namesakes if yields_identity(disk, catalog.records, copy))

@@ -43,7 +43,7 @@ class Loss:
     off_since_s: float | None = None
     """The event loop time since which no host has been connected to the initiator's disks."""
     was_missing: bool = False
-    """Whether its cluster has run without the initiator, which has not returned since."""
+    """Whether the other nodes have run without the initiator, and it has not returned since."""
 
     @property
     def is_kept(self) -> bool:
@@ -106,7 +106,8 @@ class LostPaths:
         lost = paths[closed]
         loss = self.losses.setdefault(lost, Loss(time.time(), set(), set()))
         for connection, path in paths.items():
-            # Boot firmware, or a host with a new address, leaves a dead connection behind.
+            # Boot firmware, or a host with a new address, leaves a dead connection behind. The
+            # connection that has replaced the dead one does not count as another path.
             was_silent = closed.received_at_s < connection.opened_at_s
             is_successor = path.portal == lost.portal and was_silent
             if path != lost and not is_successor:
@@ -135,7 +136,7 @@ def _path_of(connection: Connection, session: Session) -> NetworkPath:
 
 
 def _sharing_initiators(sessions: Iterable[Session]) -> set[str]:
-    """Return the initiators with a writable disk to which another is connected or registered."""
+    """Return the initiators that share a writable disk with a connected or registered host."""
     users = defaultdict(set)
     for session in sessions:
         if session.nexus is not None:

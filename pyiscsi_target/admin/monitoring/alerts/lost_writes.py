@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _JournalLoss:
-    """A loss on one disk, and the initiators that have received its alert."""
+    """Lost writes that one disk's journal has revealed, and the initiators alerted so far."""
 
     until_s: float
     alerted: set[str] = field(default_factory=set)
@@ -50,7 +50,7 @@ class LostWrites:
     """Tracks the recent users of disks with a write cache. Inactive without a boot ID."""
 
     def __init__(self, store: StateStore, disks: ServedDisks) -> None:
-        """Load the stored list. Blocking."""
+        """Load the stored list of recent initiators. Blocking."""
         self._store, self._disks = store, disks
         self._boot_id = read_boot_id()
         self._document: Document = {"boot_id": self._boot_id, "hosts": [], "lost": {}}
@@ -61,7 +61,8 @@ class LostWrites:
         hosts: list[str] = self._document["hosts"]
         self._used_at_s: dict[str, float] = {}  # by initiator
         self._lost_at: dict[str, float] = {**self._document["lost"]}  # time of detection
-        if self._document["boot_id"] == self._boot_id:  # the previous process was killed
+        # Without a reboot, any listed hosts are from a killed server, and have lost no writes.
+        if self._document["boot_id"] == self._boot_id:
             self._used_at_s = dict.fromkeys(hosts, time.monotonic())
         else:
             self._lost_at.update(dict.fromkeys(hosts, time.time()))
@@ -115,7 +116,7 @@ class LostWrites:
             loss.alerted.update(initiators)
 
     async def run(self) -> None:
-        """Save the list whenever it changes, until cancelled."""
+        """Save the list of recent initiators whenever it changes, until cancelled."""
         await periodically(self._save, None, wake=self._changed)
 
     async def end(self) -> None:

@@ -38,7 +38,7 @@ class Redundancy:
         self.paths = LostPaths()
 
     def update(self, alerts: Sequence[Alert], now_s: float) -> None:
-        """Raise and clear alerts, given all current ones. Called every second."""
+        """Raise and clear the alerts for lost paths. Called every second with all `alerts`."""
         overdue = set()
         for path, loss in self.paths.losses.items():
             if not self._is_allowed(path, loss) or self._is_replaced(path, loss):

@@ -15,7 +15,8 @@ from ....server.unfencing import advice_without_purge, unfenced_by_purge
 from ....util.remedy import Remedy
 from .alert import Alert
 
-# An `extent` above any count of hosts, so that a warning that becomes critical is reported again
+# The `extent` of an alert whose reservation blocks hosts. It exceeds any count of hosts, so that a
+# warning that becomes critical is reported again.
 _BLOCKING = 1 << 16
 
 
@@ -75,7 +76,8 @@ class ReservationAlerts:
         if not holders or holders & unit.hosts or disk.name in self._running.offline:
             return
         holder = device_name(ports[0])
-        # A validator never returns, so report it even if the cluster is merely off.
+        # A validator never reconnects to release its reservation, so report the reservation even if
+        # the cluster is merely off.
         if _has_validator_isid(ports[0]):
             yield Alert(
                 "holder_gone",

@@ -66,7 +66,7 @@ def _unusable_now(config: Config) -> Iterator[SecretUse]:
 
 
 def _replacement(use: SecretUse, config_file: str) -> Remedy:
-    """Return the action that replaces a secret. Its form asks for the argument that is empty."""
+    """Return the action that replaces a secret. The secret is left empty, so the form asks."""
     arguments: dict[str, object]
     if use.notification is not None:
         arguments = {"name": use.notification, "url": None}

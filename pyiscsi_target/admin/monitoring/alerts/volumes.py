@@ -34,7 +34,10 @@ class VolumeAlert:
         self._alert: Alert | None = None
 
     async def check(self) -> None:
-        """Examine the running config. The mounts of a container do not change."""
+        """Update the alert for the running config.
+
+        Only a new config can change the result, because the mounts of a container do not change.
+        """
         if VOLUME not in os.environ:
             return
         # Without the lock, the result for an older config could arrive last.
@@ -95,7 +98,7 @@ def _alert_for(paths: dict[KeyPath, Path]) -> Alert:
 
 
 def _paths_to_copy(paths: dict[KeyPath, Path]) -> list[Path]:
-    """Return the outermost directories with the paths, so that snapshots are copied too."""
+    """Return the outermost directories that contain `paths`, so that a copy has the snapshots."""
     volume = Path(os.environ[VOLUME])
     found = set()
     for key, path in paths.items():

@@ -20,7 +20,8 @@ from .files import DAMAGE, write_new
 
 FILE = "last-run"
 QUIET_S = 3600.0  # the minimum time between two reports of unclean stops
-STARTUP_S = 120.0  # within this time, a new server raises the alerts that the last one had
+# For this long after a start, an alert that was already sent before a crash counts as a repeat.
+STARTUP_S = 120.0
 _SIZE_BYTES = 2048
 ADVICE = "Check the system log for a crash, a lack of memory or a power failure."
 

@@ -176,8 +176,8 @@ def _wrong_drive(destination: _Destination) -> Alert | None:
     results, folder = destination.results, destination.folder
     if not results.is_changed:
         return None
-    # If even the previous backup was missing, a script probably moves each backup away. On a wrong
-    # drive, the previous backup would still be there.
+    # If the last two backups each found the destination without its earlier backups, a script
+    # probably moves each backup away. A wrong drive would still have the previous backup.
     if results.is_moved_away and destination.job is None:
         return None
     return Alert(

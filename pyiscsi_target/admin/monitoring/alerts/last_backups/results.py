@@ -31,9 +31,11 @@ class Results:
     id: str | None = None  # see `Manifest.destination`
     # The IDs of the expected drives: the first one, and those that the user has accepted since.
     expected_ids: list[str] = field(default_factory=list)
-    is_moved_away: bool = False  # each of the last two backups found another unexpected ID
-    # The end and the destination ID of the last backup that was written, even an incomplete one.
-    # `id` differs from this ID once the usual drive has returned.
+    # Whether the last two backups each found a different, unexpected destination ID, as when a
+    # script moves every backup away.
+    is_moved_away: bool = False
+    # The end time and the destination ID of the last backup that was written, even an incomplete
+    # one. `id` differs from `written_id` once the usual drive has returned.
     written_s: float | None = None
     written_id: str | None = None
 
@@ -43,12 +45,15 @@ class Results:
         return self.id is not None and not self.expects(self.id)
 
     def expects(self, id: str) -> bool:
-        """Return whether a backup to the destination with this ID is where it belongs."""
+        """Return whether backups are expected to go to the drive with this destination ID."""
         # Older versions stored no `expected_ids`, so their `id` is the expected one.
         return self.id is None or id in (self.expected_ids or [self.id])
 
     def with_id(self, id: str | None, *, accept: bool = False) -> Self:
-        """Return a copy with the destination's current ID. After None, any ID is expected."""
+        """Return a copy with the destination's current ID.
+
+        If `id` is None, whichever ID is found next counts as expected.
+        """
         expected = self.expected_ids
         if self.id and not expected:  # stored by an older version
             expected = [self.id]
