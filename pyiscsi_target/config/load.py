@@ -35,8 +35,8 @@ from .values import SecretFileError, format_size, read_secret
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES
 MAX_MESSAGE_LENGTH = 1000  # a message may list the names of many disks
-# Paths are resolved in threads. If the work is unfinished after this many seconds, a path may hang,
-# so another thread starts.
+# Paths are resolved in up to this many threads. If the work is unfinished after this many seconds,
+# a path may hang, so another thread starts.
 _RESOLVING_THREADS, _RESOLVING_S = 10, 0.3
 
 # The keys that must be unique among disks: their name in messages, and their canonical form.

@@ -199,8 +199,8 @@ def _model_at(path: KeyPath) -> type[BaseModel] | None:
         model = _model_in(annotation)
         if model is not None and str(part) in _fields(model):
             annotation = _fields(model)[str(part)].annotation
-        # If `part` is no field, it is the name or index of an entry in a dict or list. The
-        # annotation then stays, because it contains the entry's model.
+        # If `part` is not a field, it is the name or index of an entry in a dict or list. Keep the
+        # annotation in that case, because it contains the entry's model.
     return _model_in(annotation)
 
 

@@ -20,7 +20,8 @@ from .name_patterns import can_match
 # was probably meant as a regular expression.
 _LIKE_REGEX = re.compile(r"(iqn\.[0-9-]+(\.[^.:]+){2,}|.*:.*)\.\*")
 _LOOPBACK = {ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1/128")}
-_SUBNET_BITS = {4: 8, 6: 64}  # the low bits that are zero in most network addresses
+# By IP version: an address that ends in this many zero bits is probably meant as a network.
+_SUBNET_BITS = {4: 8, 6: 64}
 
 
 def advise_acl(

@@ -177,7 +177,7 @@ def _require_nobody_cut_off(
     served = RuleIndex([entry.rule for entry in remaining])
     pending = RuleIndex([entry.rule for entry in edited if not served.covering(entry.rule)])
     for rule in removed:
-        # Removing an exact name is meant to cut off that node.
+        # Removing an exact name is meant to cut off that node, so its loss of access is no error.
         if rule.has_exact_name:
             continue
         for successor, initiators in pending.overlapping(rule):

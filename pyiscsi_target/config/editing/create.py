@@ -152,7 +152,8 @@ def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> N
     """
     with ExitStack() as undo:
         for file, secret in secrets.items():
-            # Validation needs a secret in every file, so a missing one is random for now.
+            # Validation needs a secret in every file, so a file whose secret is None temporarily
+            # gets a random one.
             with _new_secret(path, file, secret if secret is not None else random_secret()):
                 pass
             undo.callback(_remove_secret, path, file)
@@ -169,7 +170,7 @@ def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> N
 
 
 def state_dir_for(path: Path) -> Path:
-    """Return the `state_dir` for a new config at `path`. An earlier config may have created it."""
+    """Return the `state_dir` for a new config at `path`. The directory may already exist."""
     # Only `.toml` is dropped, so that lab.conf and lab.toml get different directories.
     name = path.stem if path.suffix.lower() == ".toml" else path.name
     return path.with_name(f"{name}.state")
@@ -250,7 +251,8 @@ def new_secret_file(
     """Create a secret file for this config. Delete it if the block fails, or after a dry run."""
     file = unused_secret_file(config, use, reserved)
     with _new_secret(config, file, secret) as temporary:
-        # On Windows, this would copy the config's ACL entries to the secret.
+        # Give the secret to the config's owner, except on Windows, where that would copy the
+        # config's ACL entries to the secret.
         if sys.platform != "win32":
             give_to_owner(temporary, config)
     try:

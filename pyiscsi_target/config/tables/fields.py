@@ -48,7 +48,7 @@ from ..values import (
 from .display import Display, Group, Unit
 from .foreign_paths import reject_foreign_path
 
-# The mode page stores the low-space threshold as a 32-bit count.
+# The low-space threshold is limited, because a SCSI mode page reports it as a 32-bit count.
 MAX_SPACE_WARNING_BYTES = 1 << 50
 BACKSLASH_HINT = "write paths with backslashes in single quotes"  # "C:\new" contains a newline
 MAX_NAME_BYTES = 255  # for a file name, on all common file systems
@@ -304,7 +304,7 @@ class Trait(Enum):
     KEEPS_CONTENT = auto()
     """Changing the key reopens the disk, but initiators see the same disk afterwards."""
     NOT_FOR_RAW = auto()
-    """Raw images reject the key, so a backup stores it outside the backup's config."""
+    """Raw images reject the key, so a backup stores it separately from its own config file."""
     REATTACHED = auto()
     """The key affects how initiators recognize or read the disk, so `disk attach` restores it."""
     UNIQUE = auto()
@@ -323,7 +323,7 @@ Inherited = Annotated[T, Reach.INHERITED]
 
 
 def keys_with(mark: Effect | Reach | Trait, model: type[BaseModel]) -> list[str]:
-    """Return the keys of a table that have this mark, as the file spells them."""
+    """Return the keys of a table that have this property, as the file spells them."""
     fields = model.model_fields.items()
     return [field.alias or name for name, field in fields if mark in field.metadata]
 

@@ -38,7 +38,7 @@ class Service(NamedTuple):
     An entry that is one punctuation character allows every parameter that begins with it.
     """
     hosts: str = ""
-    """A pattern for the hosts of the https:// URLs that the service itself gives to its users."""
+    """A regular expression for the host names in the service's own https:// webhook URLs."""
 
 
 _JSON = ("+", "-", ":")  # Apprise's prefixes for a header, a query parameter and a payload field

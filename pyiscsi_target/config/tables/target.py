@@ -139,7 +139,7 @@ def _is_rule(text: str) -> bool:
 
 
 def _is_network(text: str) -> bool:
-    """Return whether the text is an address, whose brackets would otherwise suggest a pattern."""
+    """Return whether the text is an address or a network, such as `[::1]`, not a pattern."""
     try:
         parse_network(text)
     except ValueError:
