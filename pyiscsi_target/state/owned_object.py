@@ -45,7 +45,7 @@ class Owner:
 
     @property
     def is_successor(self) -> bool:
-        """Whether the last owner only designated this server, which has not taken over yet."""
+        """Whether this entry only names a designated successor that has not taken over yet."""
         return not self.address
 
     def encode(self) -> bytes:

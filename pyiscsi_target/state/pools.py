@@ -162,7 +162,10 @@ class _Objects(ABC, Generic[_Object]):
 
 
 def _claim_matches(name: ImageName, login: Login, claim: Claim) -> bool:
-    """Return whether the claim is for this image, not for a deleted image of the same name."""
+    """Return whether a claim belongs to this image, not to a deleted one of the same name.
+
+    A claim records which state object holds an image's state.
+    """
     try:
         with closing(Image(name, login, read_only=True)) as image:
             return image.id == claim.image_id
