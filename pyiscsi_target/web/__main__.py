@@ -32,12 +32,14 @@ NICENESS = 10  # disk I/O has priority
 
 def main() -> None:
     """Serve until the standard input is closed."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd sends it to all processes
+    # systemd sends SIGTERM to all of the service's processes, but only the server should react.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     if hasattr(os, "nice"):
         os.nice(NICENESS)
     settings = json.loads(sys.stdin.buffer.readline())
     log.configure(settings["log_format"], logging.ERROR)
-    logging.getLogger(__package__).setLevel(logging.INFO)  # sign-ins and certificates
+    # This package's INFO events, about sign-ins and certificates, are logged too.
+    logging.getLogger(__package__).setLevel(logging.INFO)
     logging.getLogger(__package__).addHandler(EventForwarder(Path(settings["state_dir"])))
     for name, given in settings["sockets"].items():
         Thread(target=partial(_listen, name, given, settings), daemon=True).start()

@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class Tls:
-    """Provides the TLS context for new connections, and checks the certificate only then."""
+    """Provides the TLS context, and checks the certificate only when a client connects."""
 
     def __init__(self, certificate: Certificate, host: str | None = None) -> None:
         """Load the certificate. See `Certificate.load`."""

@@ -49,7 +49,9 @@ def _problems(error: ExpectedError) -> Iterator[tuple[str, str]]:
         return
     for problem in error.problems:
         if problem.line is not None or error.kind is ErrorKind.NOT_FOUND:
-            return  # the file was invalid before the edit, or the subject of the form is gone
+            # No field is at fault: the file was invalid before the edit, or what the form edits no
+            # longer exists.
+            return
         if table := _TABLE.fullmatch(problem.key):
             name = table["name"].strip('"')
             yield "name", f'"{name}" {problem.message}'
