@@ -202,7 +202,8 @@ class ProgramDirectory:
     def set_launcher(self, content: bytes) -> None:
         try:
             write_atomically(self.launcher, content)
-        except (FileInUse, PermissionError):  # a command is running
+        except (FileInUse, PermissionError):
+            # The launcher is running, so it cannot be replaced. `_delete` renames it instead.
             self._delete(self.launcher)
             write_atomically(self.launcher, content)
 

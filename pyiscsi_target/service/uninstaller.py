@@ -66,6 +66,7 @@ class Uninstallation:
                     break
                 time.sleep(control.POLL_S)
         self.in_use = program.delete_leftovers()
-        if self.in_use:  # their names are unique, so a new installation is not affected
+        # The leftovers have unique names, so deleting them later cannot harm a new installation.
+        if self.in_use:
             for path in (*self.in_use, program.versions, program.root):
                 self._system.delete_at_restart(path)
