@@ -75,7 +75,8 @@ from .stop_request import StopRequest
 
 LOGOUT_GRACE_S = 1.0  # for initiators to read the notice that their connection is closing
 ANSWER_S = 0.2  # for a control response to be delivered before the server restarts
-# How long the start waits for a command that is editing the config, since it may be suspended.
+# The longest that startup waits for a command to finish editing the config. The wait is limited
+# because that command may be suspended.
 EDIT_WAIT_S = 5.0
 
 _DAMAGED_HINT = (
@@ -432,11 +433,11 @@ class Application:
         return {"dismissed": dismissed}
 
     async def _drop(self, request: ConnectionsRequest) -> Json:
-        """Close the connections of an `initiator`, or of all."""
+        """Close the connections of the request's `initiator`, or of all initiators."""
         return {"dropped": self.connections.drop(_initiator_of(request))}
 
     async def _corrupt(self, request: ConnectionsRequest) -> Json:
-        """Send wrong digests to an `initiator`, or to all."""
+        """Send bad digests to the request's `initiator`, or to all initiators."""
         return {"corrupted": self.connections.corrupt(_initiator_of(request))}
 
     async def _answer_stop(self, request: Request) -> Json:

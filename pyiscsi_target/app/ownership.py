@@ -193,8 +193,8 @@ class DiskOwnership:
                 await run_in_thread(state.leave_pools)
                 raise
             self.serve(numbers)
-            # Start the retries only after this gateway has become active, which releases all
-            # waiting logins.
+            # Retry the deferred targets only after the caller has made this gateway active, because
+            # that releases all waiting logins.
             asyncio.get_running_loop().call_soon(self._retry_deferred, config, why_deferred)
 
     async def leave_disks(self, successor: str) -> None:

@@ -69,7 +69,8 @@ class StopRequest:
                 handler = partial(self._on_ctrl_c, find_lost)
             try:
                 loop.add_signal_handler(number, handler)
-            except NotImplementedError:  # Windows: runs when the loop wakes up, within a second
+            except NotImplementedError:
+                # On Windows, the handler runs when the loop next wakes up, within a second.
                 signal.signal(number, lambda *_, call=handler: loop.call_soon_threadsafe(call))
 
     def _on_ctrl_c(self, find_lost: FindLostDisks) -> None:
