@@ -59,7 +59,8 @@ class Digests:
             for dotted, value, is_of_disks in _values(name, getattr(config, name), False):
                 if not isinstance(value, Secret):
                     digests[not is_of_disks][dotted] = _digest(value)
-        # Paths have no digest, so a job that sets only its destination needs a digest of its name.
+        # Paths are left out of the digests, so add each job's name. Otherwise, a job that sets only
+        # its destination would not be compared.
         for name in config.backup_jobs:
             digests[1][f"backup_jobs.{name}"] = _digest(name)
         return cls(*digests, None if key is None else _of_passwords(config, key))

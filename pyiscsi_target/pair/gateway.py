@@ -190,7 +190,7 @@ class Gateway:
         """
         self._compare_with(last := LastServed.load(shared))
         known, is_own = self._standby.differs, owner is not None and owner.name == self.name
-        # Only a record of the other gateway can be compared, and an older version stores none.
+        # Compare only with a record that the other gateway has stored. Older versions store none.
         if last is None or last.gateway != self.other or is_own:
             return None if owner is None else known
         harmless = None if known is None or known.is_harmful else known

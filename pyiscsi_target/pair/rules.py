@@ -100,7 +100,10 @@ class Standby:
         return self.is_forced or self.differs is None or not self.differs.is_harmful
 
     def active(self, since_s: float) -> Owner | None:
-        """Return the owner to which a login from `since_s` is redirected, or None to wait."""
+        """Return the owner to redirect a login to, or None if the login must wait.
+
+        `since_s` is when the login arrived.
+        """
         last = self.last
         if last is None or last.answer is None or last.asked_s < since_s:
             return None
