@@ -141,8 +141,8 @@ class _Connection:
                 stream.submit(now_ns)
             elif not stream.sent_ns:
                 break
-            # Time out from the oldest command in flight. While the command window is closed there
-            # may be none, so the earlier start time is kept.
+            # Measure the timeout from the oldest command in flight. While the command window is
+            # closed there may be none, so the earlier start time is kept.
             waiting_since_ns = next(iter(stream.sent_ns.values()), waiting_since_ns)
             length = self._exchange(now_ns - waiting_since_ns)
             stream.received_ns = clock()

@@ -87,7 +87,8 @@ async def probe(
             raise NotMeasured(
                 f"{url}: the disk is too small ({size_bytes} bytes); use a larger one"
             )
-        # Only the first large transfer can show an MTU mismatch. A later timeout has another cause.
+        # Check for an MTU mismatch now, because only the first large transfer can reveal one. A
+        # later timeout has another cause.
         await try_large_read(session, lun, block_size, capacity.block_count)
         with_data = await _samples_with_data(session, info)
         flags = await _device_flags(session, lun)
