@@ -227,7 +227,7 @@ def _settle_shared(found: list[Extent], extent: Extent, start: int) -> int:
 # Checking images
 
 
-class Remedy(Enum):
+class Fix(Enum):
     """How to resolve a finding. The value is the `disk` subcommand."""
 
     REPAIR = "repair"  # it can be repaired without guessing about data
@@ -240,7 +240,7 @@ class Finding:
     """Something unusual that a check found in an image."""
 
     text: str
-    remedy: Remedy
+    fix: Fix
     advice: str | None = None  # how to mend the image if that takes a decision of the user
 
     @property

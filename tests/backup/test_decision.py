@@ -64,8 +64,8 @@ NEIGHBOR = survivor("neighbor", Evidence.SIZE, 21, Doubt.UNKNOWN, created_s=15)
     ],
 )
 def test_first_row_that_applies_decides(survivors, answer, expected):
-    verdict = decide(DiskFacts(survivors, COPY_S), answer)
-    assert (verdict.question or verdict.image) == expected
+    decision = decide(DiskFacts(survivors, COPY_S), answer)
+    assert (decision.question or decision.image) == expected
 
 
 @pytest.mark.parametrize("copy_s", [COPY_S, None])
@@ -133,9 +133,9 @@ def test_image_without_a_doubt_outranks_one_with_the_same_evidence():
 @pytest.mark.parametrize("doubt", Doubt)
 def test_every_doubt_is_explained_without_options_in_the_web_ui(doubt):
     image = survivor("x", Evidence.PLACE, 20, doubt)
-    verdict = decide(DiskFacts([image], COPY_S))
-    assert "--use a=backup" in ask_for_source(COMMAND_LINE, "a", verdict, None, None)
-    text = ask_for_source(WEB_UI, "a", verdict, None, None)
+    decision = decide(DiskFacts([image], COPY_S))
+    assert "--use a=backup" in ask_for_source(COMMAND_LINE, "a", decision, None, None)
+    text = ask_for_source(WEB_UI, "a", decision, None, None)
     assert str(image.path) in text
     assert "--" not in text
     assert ("Existing image" in text) == image.is_usable
@@ -149,14 +149,14 @@ PROPERTIES = st.tuples(
 @given(st.lists(PROPERTIES, max_size=4))
 def test_nothing_is_newer_than_a_source_that_is_chosen_without_a_question(properties):
     survivors = [survivor(index, *values) for index, values in enumerate(properties)]
-    verdict = decide(DiskFacts(survivors, COPY_S))
-    assert verdict.question == decide(DiskFacts(survivors[::-1], COPY_S)).question
-    if verdict.question is not None:
+    decision = decide(DiskFacts(survivors, COPY_S))
+    assert decision.question == decide(DiskFacts(survivors[::-1], COPY_S)).question
+    if decision.question is not None:
         return
     chosen_s = COPY_S
-    if verdict.image is not None:
-        assert verdict.image.doubt is None
-        chosen_s = max(COPY_S, verdict.image.modified_s)
-        if verdict.image.evidence is Evidence.SERVED:
+    if decision.image is not None:
+        assert decision.image.doubt is None
+        chosen_s = max(COPY_S, decision.image.modified_s)
+        if decision.image.evidence is Evidence.SERVED:
             survivors = [other for other in survivors if other.evidence > Evidence.SIZE]
     assert all(other.modified_s <= chosen_s for other in survivors)

@@ -27,9 +27,9 @@ from hypothesis.stateful import (
 from pyiscsi_target.storage.base import (
     BackingStore,
     Capabilities,
+    Fix,
     ImageKind,
     Provisioning,
-    Remedy,
     StorageError,
     StorageFault,
 )
@@ -299,7 +299,7 @@ class ImageMachine(RuleBasedStateMachine):
     def check(self):
         """Check that any finding can be fixed by repair or compaction."""
         found = self.runner.run(check_image(self.image))
-        assert [finding for finding in found if finding.remedy is Remedy.NONE] == []
+        assert [finding for finding in found if finding.fix is Fix.NONE] == []
 
     @precondition(lambda self: len(self.snapshots) < len(NAMES))
     @rule()

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from pyiscsi_target.storage.base import Provisioning, Remedy, end_of
+from pyiscsi_target.storage.base import Fix, Provisioning, end_of
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.images.compact import compact_image
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
@@ -69,7 +69,7 @@ class Image:
             assert differing(await read(disk, offset, len(expected)), expected) == [], offset
 
     async def remedies(self):
-        return [finding.remedy for finding in await check_image(self.path)]
+        return [finding.fix for finding in await check_image(self.path)]
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ async def test_image_is_read_without_a_change_and_only_an_active_log_needs_repai
     modified_ns = image.path.stat().st_mtime_ns
     await image.check_content()
     if name == UNREPLAYED:
-        assert await image.remedies() == [Remedy.REPAIR]
+        assert await image.remedies() == [Fix.REPAIR]
     else:
         assert await image.remedies() == []
     assert image.path.stat().st_mtime_ns == modified_ns
@@ -104,7 +104,7 @@ async def test_expanded_image_keeps_its_data_and_has_zeroes_in_the_new_space(ima
         await image.expand(disk, image.size_bytes + 24 * MIB)
         await image.write_pages(disk)
     await image.check_content()
-    assert set(await image.remedies()) <= {Remedy.COMPACT}  # a VHD's table moves to the end
+    assert set(await image.remedies()) <= {Fix.COMPACT}  # a VHD's table moves to the end
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from ...storage.base import StorageError, StorageFault
 from ...storage.file.locks import require_unused
 from ...storage.schemes import image_path
 from ...util.remedy import Remedy
-from ..control.names import Namesakes
+from ..control.names import ShortNameClashes
 from ..control.schema import SessionReport
 from ..hosting.next_start import warning_text
 from .configs import listed
@@ -70,9 +70,9 @@ def access_warnings(
             yield f"More entries of target {name} overlap. Review its list of initiators."
 
 
-def namesake_warnings(entry: str, namesakes: Namesakes) -> Iterator[str]:
+def clash_warnings(entry: str, clashes: ShortNameClashes) -> Iterator[str]:
     """Warn of other nodes with the same short name as `entry`, which the user may have meant."""
-    for name in namesakes.of(entry):
+    for name in clashes.of(entry):
         yield (
             f"The entry '{entry}' does not match {name}. If you meant that node, repeat this with"
             " its full name."
@@ -137,7 +137,7 @@ class _TargetChange:
         self._new_entries = entries_of(new)
         self._logins = {str(login): login for login in map(_login_of, sessions)}.values()
         nodes = named_initiators([old]) & named_initiators([new])
-        self._namesakes = Namesakes(nodes.union(session["initiator"] for session in sessions))
+        self._clashes = ShortNameClashes(nodes.union(session["initiator"] for session in sessions))
 
     def warnings(self, key: AccessKey) -> Iterator[str]:
         if key.entry is None:
@@ -148,7 +148,7 @@ class _TargetChange:
                     yield from self._of_missing_mutual_secret(rule)
             return
         if key.key != "luns":
-            yield from namesake_warnings(key.entry, self._namesakes)
+            yield from clash_warnings(key.entry, self._clashes)
         if key.entry not in self._new_entries:
             removed = self._old_entries.get(key.entry) or InitiatorRule.from_str(key.entry)
             yield from self._of_removed(removed)

@@ -104,7 +104,7 @@ def expand_name(
     return None
 
 
-class Namesakes:
+class ShortNameClashes:
     """Finds the nodes whose short name `expand_name` would resolve to a different initiator.
 
     `node1` expands to a name that ends with `:node1`, even if the real node has since appeared as

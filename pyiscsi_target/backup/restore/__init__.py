@@ -2,11 +2,11 @@
 
 A restore uses a disk's newest intact copy in the one destination or backup that the user specifies.
 Copies in other destinations only cause a warning or a question. A damaged copy counts as intact if
-all of its data can be recovered, and is otherwise used only with `--damaged`. Half of this choice
+all of its data can be salvaged, and is otherwise used only with `--damaged`. Half of this choice
 is made in this package:
 
 - `selection` lists a disk's copies, newest first: those with its seed, and then its namesakes.
-- `recovery` reads a copy, and so finds out whether it is intact.
+- `salvage` reads a copy, and so finds out whether it is intact.
 - `decision` chooses between the copy and a lost server's surviving images, which `facts` collects.
 - `server` restores a server into a new directory, from the newest complete and intact backup.
 

@@ -5,7 +5,7 @@ burden of proof is on the recovery, so a survivor counts until something rules i
 is the survivor with the best evidence. A *rival* is another one that was modified after the image
 or, if there is no image, after the copy in the backup. The first row that applies decides:
 
-    answer   situation                                    verdict
+    answer   situation                                    decision
     -------  -------------------------------------------  ----------------------------
     a path                                                keep that
     backup                                                restore the copy
@@ -134,7 +134,7 @@ class Question(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class SourceDecision:
     """The decision for one disk.
 
     If there is a `question`, the user must answer it. Otherwise, the surviving `image` is kept, or
@@ -147,33 +147,33 @@ class Verdict:
     question: Question | None = None
 
 
-def decide(facts: DiskFacts, answer: Use | Survivor | None = None) -> Verdict:
+def decide(facts: DiskFacts, answer: Use | Survivor | None = None) -> SourceDecision:
     """Decide where a disk's data comes from, according to the table in the module's docstring."""
     contenders = _contenders(facts)
     if isinstance(answer, Survivor):
-        return Verdict(answer, _rivals(answer, contenders, facts))
+        return SourceDecision(answer, _rivals(answer, contenders, facts))
     if answer is Use.BACKUP:
-        return Verdict(None, contenders)
+        return SourceDecision(None, contenders)
     if not contenders:
         if answer is Use.IMAGE:
-            return Verdict(question=Question.NO_IMAGE)
+            return SourceDecision(question=Question.NO_IMAGE)
         if facts.has_newer_copy:
-            return Verdict(question=Question.NEWER_COPY)
-        return Verdict()
+            return SourceDecision(question=Question.NEWER_COPY)
+        return SourceDecision()
 
     image, *rest = contenders
     if image.evidence is Evidence.SIZE:
-        return Verdict(None, contenders, Question.NEWER_FILE)
+        return SourceDecision(None, contenders, Question.NEWER_FILE)
     if rest and _rank(rest[0], facts) == _rank(image, facts):
-        return Verdict(None, contenders, Question.SEVERAL_IMAGES)
+        return SourceDecision(None, contenders, Question.SEVERAL_IMAGES)
     rivals = _rivals(image, rest, facts)
     if answer is Use.IMAGE and image.is_usable:
-        return Verdict(image, rivals)
+        return SourceDecision(image, rivals)
     if image.doubt is not None:
-        return Verdict(image, rest, Question.DOUBTFUL_IMAGE)
+        return SourceDecision(image, rest, Question.DOUBTFUL_IMAGE)
     if rivals:
-        return Verdict(image, rivals, Question.NEWER_FILE)
-    return Verdict(image)
+        return SourceDecision(image, rivals, Question.NEWER_FILE)
+    return SourceDecision(image)
 
 
 def _contenders(facts: DiskFacts) -> list[Survivor]:

@@ -29,7 +29,7 @@ from ..destination import Image
 from ..output_file import FileSystem, unreliable
 from ..reading import drop_caches
 from ..verification import Inform, record
-from .recovery import Content
+from .salvage import Content
 
 _TABLES_BYTES = 5 << 20  # the headers, log and tables of a VHDX of up to 8 TiB
 _CHECK_PERCENT = 25  # the share of the progress bar for reading a new image back

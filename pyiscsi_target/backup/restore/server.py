@@ -53,7 +53,7 @@ from ..pruning import StillNeeded, require_unlocked
 from ..verification import Inform
 from .config import write_config
 from .extraction import extracted, new_images, require_space, usual_format
-from .recovery import Content, Inspector
+from .salvage import Content, Inspector
 from .saved_config import describe_missing_secret
 from .selection import Candidate, candidates_in
 from .survivors import FormerImage
@@ -274,8 +274,8 @@ class _ImageRestore:
             content = self._extract(image, new_image, part)
             if strict and not content.is_intact:
                 return False
-            if content.recovery_warning:
-                note(logging.WARNING, content.recovery_warning)
+            if content.salvage_warning:
+                note(logging.WARNING, content.salvage_warning)
         assert backup.manifest is not None
         if backup.manifest.excluded and not options.disks and not candidate.gaps:
             names = ", ".join(f'"{name}"' for name in backup.manifest.excluded)

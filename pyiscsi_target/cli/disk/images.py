@@ -19,7 +19,7 @@ from ...admin.control.config_detection import configs_with, disks_by_file
 from ...admin.jobs.backup_client import server_reserves
 from ...config.load import load_config
 from ...config.values import format_size
-from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault
+from ...storage.base import BackingStore, Finding, Fix, ImageKind, StorageError, StorageFault
 from ...storage.block_sizes import partitioned_block_size
 from ...storage.ceph.disk import CephDisk
 from ...storage.ceph.image import Login
@@ -521,7 +521,7 @@ def repair(
     image_format = FORMATS.get(image.format_name or "")
     found = before = asyncio.run(check_image(path, parent_folders, image_format))
     accepted = accepts_truncation and _accept_truncation(path)
-    if accepted or accept_parent or any(finding.remedy is Remedy.REPAIR for finding in before):
+    if accepted or accept_parent or any(finding.fix is Fix.REPAIR for finding in before):
         with Locks() as locks:
             locks.lock(path)  # so that no server opens the image before it has been checked again
             asyncio.run(
@@ -553,11 +553,11 @@ def _accept_truncation(path: Path) -> bool:
 
 def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
     """Print the findings, and exit with an error if the image is damaged."""
-    damaged = any(finding.remedy is not Remedy.COMPACT for finding in found)
+    damaged = any(finding.fix is not Fix.COMPACT for finding in found)
     refusal = why_unchangeable(path)
     texts = [finding.text if refusal else finding.message for finding in found]
     listed = [
-        {"text": text, "remedy": finding.remedy.value}
+        {"text": text, "remedy": finding.fix.value}
         for text, finding in zip(texts, found, strict=True)
     ]
     add_result(sound=not damaged, findings=listed)
@@ -565,8 +565,8 @@ def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
         echo_json({"path": str(path), "sound": not damaged, "findings": listed})
     else:
         for text, finding in zip(texts, found, strict=True):
-            command = command_line("disk", finding.remedy.value, str(path))
-            hint = "" if refusal or finding.remedy is Remedy.NONE else f" (run: {command})"
+            command = command_line("disk", finding.fix.value, str(path))
+            hint = "" if refusal or finding.fix is Fix.NONE else f" (run: {command})"
             echo(f"{path}: {text}{hint}")
         if damaged and refusal:
             echo(refusal)

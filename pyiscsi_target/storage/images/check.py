@@ -4,7 +4,7 @@ from pathlib import Path
 
 from ...util import shell
 from ...util.sizes import format_size
-from ..base import BackingStore, Finding, Remedy, StorageError, StorageFault
+from ..base import BackingStore, Finding, Fix, StorageError, StorageFault
 from ..blocks.chain import ParentFolders
 from ..file.locks import Locks
 from ..formats import ImageFormat, format_of
@@ -48,20 +48,20 @@ async def check_image(
         advice = error.advice
         # The image needs a repair that happens automatically when it is opened for writing.
         if error.fault is StorageFault.READ_ONLY:
-            return [Finding(text, Remedy.REPAIR, advice)]
+            return [Finding(text, Fix.REPAIR, advice)]
         if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (offline command)
             raise
         if (truncation := await find_truncation(path, locks)) is not None:
             words = ["pyiscsi-target", "disk", "repair", "--accept-truncation", str(path)]
             text += f"; up to {format_size(truncation.missing_bytes)} of the disk's data is missing"
             advice = f"to use the image without that data, run: {shell.join(words)}"
-        return [Finding(text, Remedy.NONE, advice)]
+        return [Finding(text, Fix.NONE, advice)]
     async with disk:
         found = await _findings(disk)
         parent = getattr(disk, "parent", None)
         while parent is not None:
             found += [
-                Finding(f"parent {parent.file.name}: {finding.text}", finding.remedy)
+                Finding(f"parent {parent.file.name}: {finding.text}", finding.fix)
                 for finding in await _findings(parent)
             ]
             parent = getattr(parent, "parent", None)
@@ -73,7 +73,7 @@ async def _findings(disk: BackingStore) -> list[Finding]:
         return await disk.findings()
     if isinstance(disk, RawStore) and not isinstance(disk, FixedVhd):
         why = why_incomplete(Path(disk.file.name))
-        return [Finding(why, Remedy.NONE)] if why else []
+        return [Finding(why, Fix.NONE)] if why else []
     return []
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 
-from ..base import Finding, Remedy
+from ..base import Finding, Fix
 from ..blocks.buffers import all_zero
 from ..blocks.content import CHUNK_BYTES
 from .format import FOOTER_BYTES, SECTOR, DiskType
@@ -22,19 +22,19 @@ async def findings(tables: Tables) -> list[Finding]:
         text = "the footer is damaged, but its copy at the start of the file is intact"
         if tables.layout.footer_missing:
             text = FOOTER_MISSING
-        found.append(Finding(text, Remedy.REPAIR))
+        found.append(Finding(text, Fix.REPAIR))
     if not tables.layout.copy_intact:
         text = "the footer copy at the start of the file is damaged, but the footer is intact"
-        found.append(Finding(text, Remedy.REPAIR))
+        found.append(Finding(text, Fix.REPAIR))
     unused = len(free_offsets(tables.layout, tables.file.size_bytes - FOOTER_BYTES))
     if unused:
         text = f"the file has unused space for {unused} blocks of {tables.block_bytes} bytes"
-        found.append(Finding(text, Remedy.COMPACT))
+        found.append(Finding(text, Fix.COMPACT))
     if tables.layout.table_follows_blocks:
         text = (
             "the block table follows data blocks, as after a resize; XenServer rejects such files"
         )
-        found.append(Finding(text, Remedy.COMPACT))
+        found.append(Finding(text, Fix.COMPACT))
     if tables.footer.disk_type == DiskType.DYNAMIC:
         found += [finding async for finding in _hidden_data(tables)]
     return found
@@ -54,7 +54,7 @@ async def _hidden_data(tables: Tables) -> AsyncIterator[Finding]:
                 yield Finding(
                     f"block {block} has data in sectors that its bitmap marks as unused:"
                     " pyiscsi-target reads them as zeroes, but other programs may not",
-                    Remedy.NONE,
+                    Fix.NONE,
                 )
                 break
 

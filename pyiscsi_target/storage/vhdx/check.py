@@ -1,6 +1,6 @@
 """Check an open VHDX file for damage and unused space, and repair it."""
 
-from ..base import Finding, Remedy
+from ..base import Finding, Fix
 from .format import MIB
 from .header import damaged_headers
 from .journal.recovery import LOST_WRITES
@@ -16,21 +16,21 @@ def findings(tables: Tables) -> list[Finding]:
         "region table": damaged_region_tables(tables.file),
     }
     found = [
-        Finding(f"the {name} at byte {offset} is damaged, but its copy is intact", Remedy.REPAIR)
+        Finding(f"the {name} at byte {offset} is damaged, but its copy is intact", Fix.REPAIR)
         for name, offsets in damaged.items()
         for offset in offsets
     ]
     if tables.space.unused_bytes >= MIB:
         text = f"the file has {tables.space.unused_bytes // MIB} MiB of unused space"
-        found.append(Finding(text, Remedy.COMPACT))
+        found.append(Finding(text, Fix.COMPACT))
     if isinstance(tables.file, OverlaidFile):
         text = "the log contains changes that have not been replayed"
-        found.append(Finding(text, Remedy.REPAIR))
+        found.append(Finding(text, Fix.REPAIR))
     if tables.pending.blocks:
         text = "the journal contains writes that have not been applied"
-        found.append(Finding(text, Remedy.REPAIR))
+        found.append(Finding(text, Fix.REPAIR))
     if tables.has_lost_writes:
-        found.append(Finding(LOST_WRITES, Remedy.REPAIR))
+        found.append(Finding(LOST_WRITES, Fix.REPAIR))
     return found
 
 

@@ -281,4 +281,4 @@ async def test_files_match_what_the_host_saw_after_many_operations(tmp_path, suf
     for name, content in taken.items():
         path = snapshots.snapshot_path(image, name)
         assert await asyncio.to_thread(content_of, path) == content
-    assert [one for one in await check_image(image) if one.remedy.value != "compact"] == []
+    assert [one for one in await check_image(image) if one.fix.value != "compact"] == []

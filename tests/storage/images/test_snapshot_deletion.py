@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.storage.base import ImageKind, Remedy, StorageError, StorageFault
+from pyiscsi_target.storage.base import Fix, ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.deletion_mark import deletion_mark
 from pyiscsi_target.storage.formats import format_of
@@ -104,7 +104,7 @@ class Disk:
         assert set(self.image.parent.iterdir()) - labels == files
         for path in files:
             found = asyncio.run(check_image(path))
-            assert [finding for finding in found if finding.remedy is Remedy.NONE] == []
+            assert [finding for finding in found if finding.fix is Fix.NONE] == []
 
 
 @pytest.fixture(autouse=True)

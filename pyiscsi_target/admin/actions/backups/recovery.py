@@ -20,7 +20,7 @@ from typing import NamedTuple
 from ....backup.destination import Backup, Image, is_backup, local_directory
 from ....backup.output_file import FileSystem
 from ....backup.restore.extraction import extracted, new_images, require_space
-from ....backup.restore.recovery import Content, Inspector
+from ....backup.restore.salvage import Content, Inspector
 from ....backup.restore.staging import Staging
 from ....backup.verification import problems_of
 from ....config.load import disk_files
@@ -148,8 +148,8 @@ class Recovery:
             self._written[disk] = staged
             if self._known_damage(staged.copy) != expected:
                 return content
-            if content.recovery_warning:
-                self._context.inform(logging.WARNING, content.recovery_warning)
+            if content.salvage_warning:
+                self._context.inform(logging.WARNING, content.salvage_warning)
         return None
 
     def _known_damage(self, copy: Image) -> _KnownDamage:

@@ -1,4 +1,4 @@
-"""Explains the verdicts of `backup.restore.decision`, for the command line or the web UI."""
+"""Explains the decisions of `backup.restore.decision`, for the command line or the web UI."""
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ....backup.catalog import newer_copy
 from ....backup.destination import Backup, Image
-from ....backup.restore.decision import Doubt, Question, Survivor, Verdict
+from ....backup.restore.decision import Doubt, Question, SourceDecision, Survivor
 from ....backup.restore.search import MAX_ENTRIES, Search
 from ....storage.snapshot_names import parse_snapshot_path
 from ....util import shell
@@ -81,23 +81,27 @@ def describe_doubt(survivor: Survivor) -> str:
 
 
 def ask_for_source(
-    words: Vocabulary, disk: str, verdict: Verdict, copy: Image | None, elsewhere: Image | None
+    words: Vocabulary,
+    disk: str,
+    decision: SourceDecision,
+    copy: Image | None,
+    elsewhere: Image | None,
 ) -> str:
     """Return the question of where a disk's data should come from, with each possible answer."""
     sentences = [f'Disk "{disk}":']
-    if verdict.question is Question.SEVERAL_IMAGES:
+    if decision.question is Question.SEVERAL_IMAGES:
         sentences.append("Several files may be its image.")
-    elif verdict.question is Question.NO_IMAGE:
+    elif decision.question is Question.NO_IMAGE:
         sentences.append("No image of it was found.")
         if words.path is not None:
             sentences.append(f"To specify one, use {words.path.format(disk=disk, path='PATH')}.")
-    elif verdict.question is Question.NEWER_COPY and elsewhere is not None:
+    elif decision.question is Question.NEWER_COPY and elsewhere is not None:
         sentences = [newer_copy(disk, elsewhere), "Restore the server from that directory."]
-    for survivor in (verdict.image, *verdict.others[:_MAX_SURVIVORS]):
+    for survivor in (decision.image, *decision.others[:_MAX_SURVIVORS]):
         if survivor is not None:
             sentences.append(describe_doubt(survivor))
-            sentences.append(_how_to_keep(words, disk, survivor, survivor is verdict.image))
-    if more := verdict.others[_MAX_SURVIVORS:]:
+            sentences.append(_how_to_keep(words, disk, survivor, survivor is decision.image))
+    if more := decision.others[_MAX_SURVIVORS:]:
         sentences.append(f"It may also be one of: {listed([str(other.path) for other in more])}.")
     answer = words.backup.format(disk=disk)
     if copy is None:
@@ -149,10 +153,10 @@ def ask_for_copies(words: Vocabulary, newest: Mapping[str, Image], complete: Bac
 # Warnings
 
 
-def passed_over(disk: str, verdict: Verdict) -> Iterator[str]:
+def passed_over(disk: str, decision: SourceDecision) -> Iterator[str]:
     """Yield warnings about unused survivors that may be newer than the disk's chosen source."""
     files = []
-    for survivor in verdict.others:
+    for survivor in decision.others:
         if survivor.doubt is Doubt.SNAPSHOT:
             yield (
                 f'{describe_doubt(survivor)} To use it, revert disk "{disk}" to it or, if that is'

@@ -26,7 +26,7 @@ from pathlib import Path
 from ....backup.catalog import first_good
 from ....backup.destination import Backup, Image
 from ....backup.restore.decision import Survivor
-from ....backup.restore.recovery import Inspector
+from ....backup.restore.salvage import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
 from ....backup.verification import problems_of

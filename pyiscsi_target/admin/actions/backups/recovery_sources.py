@@ -13,9 +13,9 @@ from pathlib import Path
 
 from ....backup.catalog import Absent, Catalog, absent_warnings, job_destinations, newer_copy
 from ....backup.destination import Backup, Image, is_backup
-from ....backup.restore.decision import DiskFacts, Evidence, Survivor, Use, Verdict, decide
+from ....backup.restore.decision import DiskFacts, Evidence, SourceDecision, Survivor, Use, decide
 from ....backup.restore.facts import Survey
-from ....backup.restore.recovery import Inspector
+from ....backup.restore.salvage import Inspector
 from ....backup.restore.saved_config import SavedConfig, newest_config
 from ....backup.restore.selection import Candidate, candidates_in, own_copies
 from ....backup.restore.survivors import FormerImage, SurvivingState
@@ -72,8 +72,8 @@ def newer_data(context: ActionContext, config: Config, name: str, copy: Image) -
     taken = {Path(file) for file in disk_files(context.file)}
     survey = Survey(disks, config, context.file.absolute().parent, roots, state, taken)
     survivors = [survivor for survivor in survey.survivors(name) if survivor.path not in taken]
-    verdict = decide(DiskFacts(survivors, copy.manifest.time_s), Use.BACKUP)
-    return [*messages.passed_over(name, verdict), *messages.search_gaps(survey.search)]
+    decision = decide(DiskFacts(survivors, copy.manifest.time_s), Use.BACKUP)
+    return [*messages.passed_over(name, decision), *messages.search_gaps(survey.search)]
 
 
 class ServerFacts:
@@ -235,29 +235,29 @@ class Planner:
         for disk, own in copies.items():
             choice = choose_copy(own, inspector, self._context, damaged=self._choices.damaged)
             facts = self._disk_facts(plan, disk, choice.copy)
-            verdict = decide(facts, answers[disk])
+            decision = decide(facts, answers[disk])
             elsewhere = self._facts.elsewhere(disk)
-            if verdict.question is not None:
+            if decision.question is not None:
                 questions[disk] = messages.ask_for_source(
-                    self._words, disk, verdict, choice.copy, elsewhere
+                    self._words, disk, decision, choice.copy, elsewhere
                 )
                 continue
-            if verdict.image is not None:
-                plan.kept[disk] = verdict.image
+            if decision.image is not None:
+                plan.kept[disk] = decision.image
             elif own:
                 self._add_copy(plan, disk, choice)
             else:
                 _add_gap(plan, disk)
-            if verdict.image is None and elsewhere is not None and facts.has_newer_copy:
+            if decision.image is None and elsewhere is not None and facts.has_newer_copy:
                 plan.notes.append(newer_copy(disk, elsewhere))
-            if verdict.image is None:
+            if decision.image is None:
                 warnings = absent_warnings(self._facts.absent, choice.copy)
                 plan.notes.extend([text for text in warnings if text not in plan.notes])
             if choice.copy is not None:
                 current = self._facts.state.records
                 plan.notes.extend(self._facts.catalog.replaced_disks(choice.copy, current))
-            plan.notes.extend(messages.passed_over(disk, verdict))
-            mentioned += _files_of(verdict)
+            plan.notes.extend(messages.passed_over(disk, decision))
+            mentioned += _files_of(decision)
         if others := self._facts.survey.other_images(mentioned):
             plan.notes.append(messages.unknown_images(others))
         return questions
@@ -333,9 +333,9 @@ def _add_gap(plan: Plan, disk: str) -> None:
         plan.notes.append(f'Disk "{disk}" was not selected for the backup.')
 
 
-def _files_of(verdict: Verdict) -> list[Path]:
-    """Return the files that are known to belong to the disk of a verdict."""
-    files = [other.path for other in verdict.others if other.evidence > Evidence.SIZE]
-    if verdict.image is not None:
-        files += [verdict.image.path, *parents_of(verdict.image.path)]
+def _files_of(decision: SourceDecision) -> list[Path]:
+    """Return the files that are known to belong to the disk of a decision."""
+    files = [other.path for other in decision.others if other.evidence > Evidence.SIZE]
+    if decision.image is not None:
+        files += [decision.image.path, *parents_of(decision.image.path)]
     return files

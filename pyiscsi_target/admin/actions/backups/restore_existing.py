@@ -11,7 +11,7 @@ from dataclasses import replace
 from ....backup.destination import (
     Image,
 )
-from ....backup.restore.recovery import Content, Inspector
+from ....backup.restore.salvage import Content, Inspector
 from ....backup.verification import problems_of
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
@@ -139,8 +139,8 @@ def _choose(disk: RestoredDisk, images: list[Image], *, damaged: bool) -> Conten
                 context.inform(logging.WARNING, f"{image.backup.path}: {problem}")
             if not problems:
                 content = inspector.read(image)
-                if content.recovery_warning:
-                    context.inform(logging.WARNING, content.recovery_warning)
+                if content.salvage_warning:
+                    context.inform(logging.WARNING, content.salvage_warning)
                 return content
         if not damaged:
             raise ExpectedError(

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from ....backup.destination import Image
-from ....backup.restore.recovery import Inspector
+from ....backup.restore.salvage import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
 from ....config.editing.edit_jobs import set_job_disks

@@ -18,7 +18,7 @@ from secrets import token_hex
 from ....backup.destination import (
     Image,
 )
-from ....backup.restore.recovery import Content
+from ....backup.restore.salvage import Content
 from ....backup.restore.saved_config import SavedConfig
 from ....config.model import Config
 from ....config.pipe import base_dir_of

@@ -8,7 +8,7 @@ from pathlib import Path
 from ....backup.destination import Image
 from ....backup.output_file import FileSystem
 from ....backup.restore.extraction import extracted, require_space
-from ....backup.restore.recovery import Content
+from ....backup.restore.salvage import Content
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
 from ....config.values import format_size

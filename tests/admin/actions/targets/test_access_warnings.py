@@ -35,7 +35,7 @@ async def test_short_name_of_an_unused_entry_warns_with_the_full_name(tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [REAL, "iqn.2026-11.example.test:node1.lab"])
-async def test_denied_or_connected_namesake_is_named(tmp_path, name):
+async def test_denied_or_connected_node_with_the_same_short_name_is_named(tmp_path, name):
     async with serving(config_with(tmp_path, SHORT), tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in(initiator=name)

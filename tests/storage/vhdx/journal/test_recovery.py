@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from pyiscsi_target.storage.base import Remedy, StorageError
+from pyiscsi_target.storage.base import Fix, StorageError
 from pyiscsi_target.storage.images.check import check_image, repair_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
@@ -47,7 +47,7 @@ async def test_reader_sees_the_writes_without_changing_anything(killed):
     assert await state_of(killed, read_only=True) == (WRITTEN, False)
     assert killed.read_bytes() == before
     findings = await check_image(killed)
-    assert [finding.remedy for finding in findings if "journal" in finding.text] == [Remedy.REPAIR]
+    assert [finding.fix for finding in findings if "journal" in finding.text] == [Fix.REPAIR]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A restore recovers whatever a damaged VHDX chain still contains."""
+"""A restore salvages whatever a damaged VHDX chain still contains."""
 
 import os
 import random
@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.backup.restore import recovery
+from pyiscsi_target.backup.restore import salvage
 from tests.support.storage.backups import SIZE, Lab, content, damage, flip_bit, read_image, run
 from tests.support.storage.images import KIB, MIB
 
@@ -102,9 +102,9 @@ def test_a_disk_is_not_overwritten_if_no_data_is_left(lab):
 
 def test_damage_that_a_chain_shares_is_read_only_once(lab, monkeypatch):
     damage(image_of(lab, 0), lab.disks["a"][70_000:][:32])
-    read_image, reads = recovery.read_image, []
+    read_image, reads = salvage.read_image, []
     monkeypatch.setattr(
-        recovery, "read_image", lambda *arguments: reads.append(1) or read_image(*arguments)
+        salvage, "read_image", lambda *arguments: reads.append(1) or read_image(*arguments)
     )
     run("backups", "restore", lab.config, lab.destination, "a", status=1)
     assert len(reads) == 1

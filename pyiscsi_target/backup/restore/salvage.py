@@ -1,7 +1,7 @@
-"""Reads an image for a restore, and recovers the data that a damaged VHDX chain still contains.
+"""Reads an image for a restore, and salvages the data that a damaged VHDX chain still contains.
 
 The VHDX reader rejects a file with any invalid structure, and with it every later image of the
-chain. Recovery needs none of the structures to be right, because the checksum file has the digest
+chain. Salvaging needs none of the structures to be right, because the checksum file has the digest
 of every chunk of the disk. It looks for a chunk with that digest where the BATs of the chain point,
 and then in the blocks that no BAT entry points to. Whatever it finds is therefore correct.
 """
@@ -48,9 +48,9 @@ class Content:
 
     def __init__(self, image: Image) -> None:
         self.image = image
-        # The damage that other programs would see, before any data is recovered.
+        # The damage that other programs would see, before any data is salvaged.
         self.check = Check(time_s=time.time())
-        # The ranges that could not be recovered, or None if `check.damaged` still applies.
+        # The ranges that could not be salvaged, or None if `check.damaged` still applies.
         self._lost: Ranges | None = None
         self._has_data = False
 
@@ -65,7 +65,7 @@ class Content:
         return self.check.is_damaged and self._lost != [] and not self._has_data
 
     @property
-    def recovery_warning(self) -> str | None:
+    def salvage_warning(self) -> str | None:
         """The warning for an image that is damaged although none of its data was lost."""
         if self._lost != []:
             return None
@@ -76,7 +76,7 @@ class Content:
 
     @property
     def problems(self) -> list[str]:
-        """The messages about data that is missing or damaged, even after recovery."""
+        """The messages about data that is missing or damaged, even after salvaging."""
         check = self.check
         if self._lost is not None:
             problem = check.problem if self._lost else None
@@ -91,7 +91,7 @@ class Content:
     async def pieces(self, progress: Progress) -> AsyncGenerator[Piece, None]:
         """Yield the blocks that may have data. Raises StorageError (BUSY).
 
-        Chunks that cannot be recovered are yielded as they are, or as zeroes if they are missing.
+        Chunks that cannot be salvaged are yielded as they are, or as zeroes if they are missing.
         """
         reading = DiskProgress(progress, self.image.entry.size_bytes, self.image.data_bytes)
         async with aclosing(self._repaired_pieces()) as pieces:
@@ -105,22 +105,22 @@ class Content:
     async def _repaired_pieces(self) -> AsyncGenerator[Piece, None]:
         image, check, end_bytes = self.image, self.check, 0
         with ExitStack() as stack:
-            recovery = _Recovery(image, stack) if image.entry.format == "vhdx" else None
+            salvage = _Salvage(image, stack) if image.entry.format == "vhdx" else None
             async with aclosing(read_image(image, check)) as pieces:
                 async for piece in pieces:
                     end_bytes = piece.offset_bytes + piece.length_bytes
-                    if recovery and check.damaged and check.damaged[-1][1] > piece.offset_bytes:
-                        for repaired in recovery.up_to(end_bytes, piece):
+                    if salvage and check.damaged and check.damaged[-1][1] > piece.offset_bytes:
+                        for repaired in salvage.up_to(end_bytes, piece):
                             yield repaired
                     else:
                         yield piece
-                        if recovery:
-                            recovery.position_bytes = end_bytes
-            if recovery and check.is_damaged:
-                for repaired in recovery.up_to(image.entry.size_bytes):
+                        if salvage:
+                            salvage.position_bytes = end_bytes
+            if salvage and check.is_damaged:
+                for repaired in salvage.up_to(image.entry.size_bytes):
                     yield repaired
-                if recovery.has_all_records:
-                    self._lost = recovery.lost
+                if salvage.has_all_records:
+                    self._lost = salvage.lost
 
 
 class Inspector:
@@ -190,7 +190,7 @@ def _digest_at(image: Image, offset_bytes: int) -> bytes:
     return digests[start // CHUNK_BYTES * DIGEST_BYTES :][:DIGEST_BYTES]
 
 
-class _Recovery:
+class _Salvage:
     """Repairs the blocks of one image, in ascending order."""
 
     def __init__(self, image: Image, stack: ExitStack) -> None:
