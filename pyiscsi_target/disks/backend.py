@@ -27,8 +27,10 @@ from .identity.records import DiskRecords
 from .lost_files import LostFile, OpenFiles
 
 FindBackup = Callable[[Path], Path | None]
-"""Returns the original backup that contains an image, if any. Blocking. It is passed down from
-`backup.originals`, which this package cannot import."""
+"""Returns the backup that contains an image, if any. A copy of a backup does not count.
+
+The function blocks. It is passed down from `backup.originals`, which this package cannot import.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ class NewDevice:
     """The block device that is now at a disk's path."""
 
     description: str
-    owner: str | None  # another disk that the state directory records with this device
+    owner: str | None  # another disk that was last served from this device, if any
     replaces_open: bool  # the disk is still being served from a different device
 
 
@@ -72,7 +74,8 @@ class Backend(ABC):
 
     config: DiskConfig
     full_config: Config  # the config that contains this disk
-    harm: str | None = None  # why the open disk could not be reopened, and what to do about it
+    # Why the disk, although it is open now, would fail to open next time, and what to do about it
+    harm: str | None = None
     drive: Drive | None = "network"  # the drive that serves the disk's I/O; None for a RAM disk
 
     def __init__(
@@ -131,7 +134,7 @@ class Backend(ABC):
         """Raise StorageError if a medium of this size would not be served. Blocking."""
 
     async def check_resize(self, store: BackingStore, size_bytes: int) -> None:
-        """Raise StorageError if `store`, which may be unavailable, could not be resized."""
+        """Raise StorageError if resizing the disk would be rejected. `store` need not be ready."""
         if store.is_ready and size_bytes < store.size_bytes:
             name = str(self.path or self.config.path)
             await require_no_data(store, name, size_bytes, store.size_bytes)

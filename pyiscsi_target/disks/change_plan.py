@@ -97,7 +97,7 @@ class DiskPlan:
     superseded: tuple[ServedDisk, ...]
     """The reopened disks whose open image was deleted or replaced, and may have newer writes."""
     failed: tuple[ServedDisk, ...]
-    """The disks whose file has failed, and that the reload reopens at any of its steps."""
+    """The disks whose file has failed, and that are reopened before or after the switch."""
     left_failed: tuple[ServedDisk, ...]
     """The disks whose file has failed, and that only a forced reload would reopen."""
 

@@ -168,7 +168,10 @@ class DiskChanges:
             raise StorageError(StorageFault.GONE, message) from None
 
     async def _open_added(self, limit: asyncio.Timeout) -> None:
-        """Open the added disks, restarting the timeout after each, as no initiator is waiting."""
+        """Open the added disks.
+
+        The timeout `limit` restarts after each disk, because no initiator is waiting for them.
+        """
         loop = asyncio.get_running_loop()
         self._records = await run_in_thread(partial(self._disks.stored_records, self._config))
         self._identities = await run_in_thread(partial(self._disks.identities, self._config))

@@ -96,7 +96,8 @@ class ServedDisk:
         """Use a new config. Keys marked with `Reopens` take effect when the disk is reopened."""
         self.config = config
         self.full_config = full_config
-        if not isinstance(self.backend, backend_of(config)):  # such as from a file to memory
+        # The disk needs another kind of backend, as when it changes from a file to memory.
+        if not isinstance(self.backend, backend_of(config)):
             self.backend = self.backend.successor(config)
         self.backend.configure(config, full_config)
         if self.store is not None:
@@ -277,9 +278,10 @@ class ServedDisk:
         self._note_size()
 
     async def resize_on_request(self, size_bytes: int) -> None:
-        """Like `resize`, but fail unless a fixed image can allocate the space that it gains.
+        """Resize the disk at the operator's request. Raises StorageError.
 
-        A disk that is not ready because its file was truncated to this size comes back online.
+        Unlike `resize`, this fails if the image is fixed and the added space cannot be allocated. A
+        disk that is not ready because its file was truncated to this size comes back online.
         """
         if not self.unit.store.is_ready:
             await self._accept(size_bytes)
@@ -333,7 +335,10 @@ class ServedDisk:
         return wants_all and store.is_ready and size_bytes > store.size_bytes
 
     async def grow(self, *, is_requested: bool = False) -> None:
-        """Expand the disk to its configured size, or else to its medium. Raises StorageError."""
+        """Expand the disk to its configured size, or to fill its medium if no size is configured.
+
+        Raises StorageError.
+        """
         wanted_bytes = self._accepted_bytes or self.config.size_bytes or self._medium_bytes
         if self.unit.store.is_ready and self.unit.store.size_bytes < wanted_bytes:
             self._refused_bytes = wanted_bytes
@@ -408,7 +413,9 @@ class ServedDisk:
         await run_in_thread(partial(exchangeable_image, self, keeps_content=keeps_content))
         self._is_exchanging = True
         try:
-            async with Locks() as locks:  # otherwise a waiting server could take the lock
+            # Keep the file locked while it is closed, or another server that is waiting for the
+            # file could take it.
+            async with Locks() as locks:
                 await self._exchange(change, locks, keeps_content)
         finally:
             self._is_exchanging = False
@@ -429,8 +436,9 @@ class ServedDisk:
             await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks, self._layers)
-            # If the config file's size was already outdated and the disk's size has not changed,
-            # keep that value. Otherwise, the next reload would seem to shrink the disk.
+            # Update the configured size in memory, unless it was already too small and the disk's
+            # size has not changed. In that case, the config file keeps the old value, so an update
+            # would make the next reload seem to shrink the disk.
             if self.unit.store.size_bytes != before_bytes or not is_size_outdated:
                 self._note_size()
 

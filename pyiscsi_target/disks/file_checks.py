@@ -165,7 +165,7 @@ def was_served(name: str, config: Config) -> bool:
 
 
 def _require_plausible_content(image: Path, disk: DiskConfig, state_dir: Path | None) -> None:
-    """Raise StorageError if an unknown image appears to have another format or block size."""
+    """Raise StorageError if a new disk's content suggests another format or block size."""
     is_raw = disk.image_format is ImageFormat.RAW
     try:
         if not disk.format:
@@ -175,7 +175,9 @@ def _require_plausible_content(image: Path, disk: DiskConfig, state_dir: Path | 
     except StorageError:
         if state_dir is None or not is_raw:
             raise
-        known = known_raw_image(image, state_dir)  # only now, because it reads all disks' records
+        # An initiator may have written that content to a raw image that this server has served.
+        # This lookup reads all disks' records, so it runs only after a check has failed.
+        known = known_raw_image(image, state_dir)
         if known is None:
             raise
         if known.block_size != disk.block_size and not is_announced(image, state_dir):
@@ -213,7 +215,7 @@ def parent_warning(image: Path, children: Sequence[Path]) -> str:
 
 
 def backup_error(image: Path, backup: Path) -> StorageError:
-    """Return the error for an image in an original `backup` that is about to be changed."""
+    """Return the error that rejects a write to `image`, which is part of `backup`."""
     undo = "remove this link" if image.is_symlink() else "set `path` to a file elsewhere"
     message = (
         f"{image}: is part of a backup, and a write would damage it and the backups that depend on"
@@ -250,7 +252,9 @@ def unstable_device_paths(config: Config, base_dir: Path) -> Iterator[Message]:
         shared = shared_id(device) if is_kernel_name or path.parent.name == "by-id" else None
         link = persistent_link(device) if is_kernel_name or shared else None
         if link is None and is_kernel_name and device.name.startswith("zd"):
-            link = Path("/dev/zvol/POOL/NAME")  # a container lacks udev's links
+            # No link to this ZFS volume was found, as in a container, which lacks udev's links.
+            # Suggest the usual form of the link instead.
+            link = Path("/dev/zvol/POOL/NAME")
         if link == path or not (link or shared):
             continue
         message = "may refer to another device after the server reboots"
@@ -297,7 +301,7 @@ def size_setting(size_bytes: int) -> str:
 
 
 def require_configured_size(disk: DiskConfig, size_bytes: int) -> None:
-    """Raise StorageError if an image that may not be the disk's own is larger than configured."""
+    """Raise StorageError if an image is larger than configured, because it may be the wrong one."""
     if mismatch := size_mismatch(disk, size_bytes):
         message = f"{mismatch}, or correct `path` if this is the wrong image"
         raise StorageError(StorageFault.INVALID, message)

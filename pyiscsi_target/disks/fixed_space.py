@@ -47,12 +47,12 @@ class FixedSpace:
         image = _flat_image(store)
         plan = None
         if backend.config.kind == "fixed" or not backend.config.thin:
-            with suppress(StorageError):  # the operation reports a drive that has failed
+            with suppress(StorageError):  # if the drive has failed, the operation will report it
                 plan = await run_in_thread(partial(_plan_if_fixed, backend, image, reserves or {}))
         return cls(backend.name, plan, image.size_bytes if image else 0)
 
     def is_fixed(self, store: BackingStore) -> bool:
-        """Return whether an expansion allocates the space that it adds, in any format."""
+        """Return whether expanding the disk allocates the added space. This covers VHDX too."""
         image = next(image_chain(store), None)
         if isinstance(image, VhdxDisk):
             return image.metadata.leave_block_allocated
@@ -75,7 +75,9 @@ class FixedSpace:
             await image.file.reserve(self._start_bytes, size_bytes - self._start_bytes)
             yield
         except StorageError:
-            with suppress(StorageError):  # truncating frees what lies beyond the end of the file
+            # Free the space that was reserved beyond the end of the file, by truncating the file to
+            # its current size.
+            with suppress(StorageError):
                 await image.file.set_size(await run_in_thread(image.file.measure_blocking))
             raise
 
@@ -130,8 +132,8 @@ def _plan_if_fixed(
     is_allocated = image is not None and _used_bytes(image) >= image.size_bytes
     if backend.config.kind != "fixed" and not is_allocated:
         return None
-    # A temporary plan may use part of the drive's reserve. Otherwise, a restore on a full drive
-    # could not allocate the space again that it has just freed.
+    # `temporary` lets the plan use some of the space that must normally stay free. Otherwise, a
+    # restore on a full drive could not reallocate the space that it has just freed.
     return SpacePlan(path, "a fixed image", reserves, advice="free some space").temporary()
 
 

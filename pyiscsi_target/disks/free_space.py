@@ -35,7 +35,8 @@ class FreeSpace:
         unit = self._unit
         is_sparse = allocated_bytes is not None and allocated_bytes < unit.store.size_bytes
         can_grow = unit.thin or unit.store.capabilities.stays_thick
-        if is_sparse and not (config.thin or unit.read_only):  # such as a fixed VHD with a snapshot
+        # A disk that is not thin can still need more space, as a fixed VHD does after a snapshot.
+        if is_sparse and not (config.thin or unit.read_only):
             can_grow = True
         threshold_bytes = unit.settings.space_warning_bytes if can_grow else 0
         if available_bytes is not None and config.space_warning is None:

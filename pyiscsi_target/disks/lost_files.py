@@ -234,7 +234,8 @@ def _fate(file: OpenFile, known: _Known, path: Path, moved_to: Path | None) -> F
     """Return the fate of a file that has changed, or is no longer at `path`. Raises OSError."""
     if moved_to is None and _is_disconnected(file, known, path):
         return Fate.DISCONNECTED
-    # The file was overwritten in place. If it is only a rescue's copy, the open file is intact.
+    # A file that has changed, but is still at its path, was overwritten in place. If that file is
+    # only the copy that a rescue has made, the open file is intact, and counts as missing.
     if moved_to == path:
         is_open = os.path.samestat(os.fstat(file.fd), known.status)
         return Fate.OVERWRITTEN if is_open else Fate.MISSING

@@ -121,11 +121,13 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
             if old in entries:
                 save_records(state, {**entries, new: moved})
             yield state
-        if old in entries:  # the old name may be reused for another disk
+        # Give the old name a fresh identity, because another disk may reuse that name.
+        if old in entries:
             regenerate_identities({old: config.disks[old]}, state)
             with changing_records(state) as entries:
                 unused = IdentityRecord(format=None, size_bytes=None, image=ImageRecord(now=new))
                 entries[old] = entries[old].without("restore", "write_cache_off") | unused
-            # Drop the old name's entry. Ceph state objects still keep the unused entry saved above.
+            # Drop the old name's entry from the state directory. A Ceph object does not drop it,
+            # and keeps the fresh, unused identity that was saved above.
             del entries[old]
             save_records(state, entries)

@@ -46,10 +46,11 @@ def require_known_files(disk: Disk) -> tuple[LostFile, ...]:
 
 
 def exchangeable_image(disk: Disk, *, keeps_content: bool = True) -> Path | None:
-    """Return the file to take snapshots of, if any. Blocking. Raises StorageError.
+    """Return the file to take snapshots of, if any. Blocking.
 
-    The error is also raised if the disk could not be reopened after closing it. Without
-    `keeps_content`, lost parents are no error: the caller must check those that it needs.
+    Raises StorageError, including if the disk would fail to open again once it was closed. Unless
+    `keeps_content` is set, lost parents are tolerated, and the caller must check those that it
+    needs.
     """
     image = disk.backend.image()
     if image is None:
@@ -89,13 +90,15 @@ def is_endangered(disk: Disk) -> bool:
         _require_parents(disk)
     except StorageError:
         return not disk.has_failed
-    return disk.is_replaced  # a DVD drive reports a replaced ISO file only this way
+    # A DVD drive has no lost files, so only this flag shows that its ISO file was replaced.
+    return disk.is_replaced
 
 
 def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> None:
-    """Raise StorageError if closing the disk could not be undone, and `config` would not open.
+    """Raise StorageError if reopening the disk with `config` could leave it unusable. Blocking.
 
-    See `is_endangered`. Blocking.
+    That is the case if closing it could not be undone (see `is_endangered`), and it would also fail
+    to open with `config`.
     """
     store = disk.store
     if store is None or not is_endangered(disk):

@@ -164,7 +164,8 @@ def decode_record(record: Any) -> State | None:
     """
     try:
         state = _decode(record)
-        is_exact = _encode(state).items() <= record.items()  # `_decode` converts types
+        # Reject a value of the wrong type, which `_decode` would silently convert.
+        is_exact = _encode(state).items() <= record.items()
         return state if is_exact and _is_within_limits(state) else None
     except (KeyError, TypeError, ValueError, OverflowError, RecursionError):
         return None

@@ -43,8 +43,8 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
     def measure(directory: Path, disks_there: Sequence[ServedDisk]) -> None:
         with suppress(OSError):
             has_lost_file = any(disk.is_file_lost for disk in disks_there)
-            # Also measure the state directory, which has no disks, and the directory of a lost
-            # file, because hosts still write to that file.
+            # The loop below finds a file system through its disks' files. That misses the state
+            # directory, which has no disks, and a lost file, which hosts still write to.
             if not disks_there or has_lost_file:
                 totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
         for disk in disks_there:

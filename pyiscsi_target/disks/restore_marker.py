@@ -58,7 +58,8 @@ class RestoreMarker:
         """Return whether the disk is marked, after reconciling the file with the record."""
         with self._errors():
             record = None
-            with suppress(DamagedState):  # a disk that is being served must stay online
+            # If the record is damaged, rely on the marker file, so that a served disk stays online.
+            with suppress(DamagedState):
                 record = (self._records.of(self._disk) or IdentityRecord()).restore
             has_file = os.path.exists(self._file)
             if not record:
@@ -130,7 +131,7 @@ def has_marker(state_dir: Path, disk: str) -> bool:
 
 
 def delete_marker(state_dir: Path, disk: str) -> None:
-    """Delete the marker of a disk whose file was restored anew. Raises StorageError."""
+    """Delete a disk's restore marker file, if it has one. Raises StorageError."""
     file = _marker_file(state_dir, disk)
     try:
         _delete(file)

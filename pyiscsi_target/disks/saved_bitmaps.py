@@ -63,7 +63,7 @@ def _change_time(path: str | Path, status: os.stat_result) -> int:
 
 
 def save_bitmaps(path: Path, saved: SavedBitmaps) -> None:
-    """Write the file. Blocking. Raises OSError."""
+    """Write the bitmaps to the file at `path`. Blocking. Raises OSError."""
     listed = [*_flattened(saved.bitmaps)]
     counts = [(destination, backup, len(bitmap.pages)) for destination, backup, bitmap in listed]
     with (
@@ -76,7 +76,10 @@ def save_bitmaps(path: Path, saved: SavedBitmaps) -> None:
 
 
 def take_bitmaps(path: Path) -> SavedBitmaps:
-    """Delete the file durably, and return its content if no image has changed since. Blocking."""
+    """Load the bitmaps that are saved at `path`, and delete that file durably. Blocking.
+
+    The result is empty if the file cannot be read, or if an image has changed since it was saved.
+    """
     try:
         try:
             saved = _read(path)
@@ -95,7 +98,8 @@ def _read(path: Path) -> SavedBitmaps:
         version, files, guids, counts = json.loads(stream.readline(_MAX_HEADER_BYTES))
         if version != _FORMAT:
             raise ValueError(version)
-        # gzip would skip any amount of trailing zeroes, one at a time.
+        # Reject an oversized file, because gzip would slowly skip any amount of trailing zeroes,
+        # one at a time.
         page_count = sum(count for *_, count in counts)
         if os.fstat(file.fileno()).st_size > _MAX_HEADER_BYTES + 2 * page_count * PAGE_BYTES:
             raise ValueError("too large")

@@ -46,11 +46,13 @@ from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter
 
 OPEN_NEXT_S = 1.0  # if a disk takes longer than this to open, start on the next one
-CEPH_TIMEOUT_S = 5.0  # kept short: after a takeover, initiators have no other path to any disk
+# How long to wait for Ceph disks to open before they start as not ready. It is short, because after
+# a takeover, initiators have no other path to any disk.
+CEPH_TIMEOUT_S = 5.0
 PROBE_TIMEOUT_S = 2.0  # for probing all disks
 BATCH_S = 1.0  # see `changing_together`
 BATCH_PER_DISK_S = 0.05  # added to BATCH_S for each disk, because larger saves take longer
-SLOW_END_S = 2.0  # before logging the disks that have not closed yet
+SLOW_END_S = 2.0  # at shutdown, the disks that are still open after this time are logged
 REMINDER_S = 60.0  # between repetitions of that message
 
 _log = logging.getLogger(__name__)
@@ -60,7 +62,11 @@ class ServedDisks:
     """All disks of the server, by name."""
 
     def __init__(self, base_dir: Path, backup_with: FindBackup) -> None:
-        """Missing directories are created only below `base_dir`, the config's directory."""
+        """Start with no disks.
+
+        When a disk is opened, missing directories are created only below `base_dir`, the config's
+        directory.
+        """
         self.by_name: dict[str, ServedDisk] = {}
         self.units: dict[str, LogicalUnit] = {}
         self.removed: list[ServedDisk] = []  # no longer served, but not closed yet

@@ -39,7 +39,9 @@ class StateRouter(StateStore):
         self.directory = local.directory
         self.local = local
         self._pools = pools
-        self._former = former  # former disks; only their identities may be deleted from a pool
+        # The names of disks that are no longer served (see `take_former`). Only their identities
+        # may be deleted from a Ceph object.
+        self._former = former
         self._locations: dict[str, _PoolObject | None] = {}  # by disk; None: the state directory
         self._owners: dict[str, _PoolObject] = {}  # the Ceph object of each per-disk document
         self._moves = False  # the state directory fails over between two machines
@@ -67,10 +69,11 @@ class StateRouter(StateStore):
         }
 
     def take_former(self, path: str, names: Sequence[str]) -> "StateRouter":
-        """Forget the location of disks that are not served, so that new ones can be anywhere.
+        """Forget where the state of the former disks `names` is, and return a router for it.
 
-        Returns a second store that finds their state where a disk with this `path` keeps it. That
-        store must not be closed. Raises StateError.
+        New disks can then use these names, with their state in any location. The returned router
+        looks for the former disks' state in the Ceph pool of `path`, or else in the state
+        directory. It must not be closed. Raises StateError.
         """
         former, pool = StateRouter(self.local, self._pools, names), pool_of(path)
         for name in names:
@@ -150,7 +153,10 @@ class StateRouter(StateStore):
         return bool(self._owners)
 
     def check_pools(self) -> None:
-        """Keep the ownership of the Ceph disks visible to others. Blocking. Raises StateError."""
+        """Verify that other servers can still see that this server owns its Ceph disks.
+
+        Blocking. Raises StateError.
+        """
         self._pools.check()
 
     def leave_pools(self, successor: str | None = None) -> None:
@@ -161,7 +167,7 @@ class StateRouter(StateStore):
         self.local.close()
 
     def _all(self) -> list[StateStore | _PoolObject]:
-        """Return all locations, the authoritative one first."""
+        """Return the state directory and the Ceph objects, with the one that has priority first."""
         if all(self._locations.values()):
             return [*self._objects(), self.local]
         return [self.local, *self._objects()]
@@ -221,7 +227,7 @@ def state_to_change(config: Config, directory: Path) -> Iterator[StateRouter]:
 
 @contextmanager
 def _closed(state: StateRouter) -> Iterator[StateRouter]:
-    """Release all locations at the end of the block."""
+    """Release the Ceph objects and close the state directory at the end of the block."""
     try:
         yield state
     finally:
@@ -237,7 +243,11 @@ def _writable_images(config: Config) -> Iterator[ImageName]:
 
 
 def _with_current_boot_id(document: Document) -> Document:
-    """Adopt this machine's boot ID, because a failover is a target restart, not a power loss."""
+    """Return a copy of the document with this machine's boot ID.
+
+    A failover then counts as a target restart, which keeps all reservations, and not as a power
+    loss.
+    """
     return {**document, "boot_id": read_boot_id()}
 
 

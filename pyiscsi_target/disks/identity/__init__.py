@@ -6,8 +6,9 @@ these records do not know it (`detached.known_raw_image`).
 
 import sys
 
-# A server of an earlier release imports the Ceph backend for its first Ceph disk, which may be
-# after an upgrade. The backend must then use the classes that this process has already loaded.
+# After an upgrade, a server of an earlier release may still be running, and import the new Ceph
+# backend for its first Ceph disk. Alias the new module names to the old modules, so that the
+# backend uses the classes that this process has already loaded.
 if "pyiscsi_target.disks.identity_record" in sys.modules:
     sys.modules[f"{__name__}.document"] = sys.modules["pyiscsi_target.disks.identity_record"]
     sys.modules[f"{__name__}.records"] = sys.modules["pyiscsi_target.disks.records"]

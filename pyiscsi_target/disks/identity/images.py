@@ -73,7 +73,8 @@ def cache_off_for_image(path: str, state_dir: Path, records: Iterable[IdentityRe
     return {
         initiator
         for record in records
-        if has_same_path(record.last_image, here)  # first, to avoid accessing the image
+        # Compare the paths first, because `mark_image` accesses the image.
+        if has_same_path(record.last_image, here)
         and _is_same(record.last_image, mark_image(path, state_dir))
         for initiator in record.cache_off_by
     }
@@ -83,7 +84,7 @@ class KnownDisks:
     """The disks recorded in a state directory, including those no longer in the config."""
 
     def __init__(self, state_dir: Path) -> None:
-        """Blocking. Raises StateError."""
+        """Load the disks' records from `state_dir`. Blocking. Raises StateError."""
         self._state_dir = state_dir
         self._disks = load_records(StateReader(state_dir))
 

@@ -30,9 +30,9 @@ def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
         return LegacySettings()
     is_anywhere = record.is_from_first_version and not record.parent_folders
     served_bytes = record.served_bytes
-    # A record with neither an image nor `served_bytes` is from a version that sized VHDs by their
-    # geometry, which 0 stands for. Later versions record both for a VHD with an ambiguous size, so
-    # an image without `served_bytes` means that a different file was served.
+    # Old versions sized a VHD by its geometry, and recorded neither an image nor `served_bytes`.
+    # The value 0 stands for that case. Later versions record both for a VHD with an ambiguous size,
+    # so if only the image is recorded, such a VHD was not the file served.
     if served_bytes is None and record.image is None:
         served_bytes = 0
     folders = None if is_anywhere else tuple(map(Path, record.parent_folders))
@@ -40,10 +40,10 @@ def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
 
 
 def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> IdentityRecord:
-    """Return the keys that preserve an open disk's inherited settings in its record.
+    """Return the changes to an open disk's record that preserve its inherited settings.
 
-    A disk that could have parents in any directory is from then on limited to the directories that
-    they are in now.
+    If the disk was allowed to have parents in any directory, it is from then on limited to the
+    directories that its parents are in now.
     """
     more = IdentityRecord()
     images = list(image_chain(disk))

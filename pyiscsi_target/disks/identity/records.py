@@ -44,7 +44,8 @@ def last_served(name: str, disk: DiskConfig, entry: IdentityRecord | None) -> Di
     """Return how a disk was last served, or None if it never was. Raises StateError."""
     if entry is None or not entry.was_served:
         return None
-    served = entry.format or disk.image_format.name  # the first version used the file name
+    # The first version stored no format, because it took the format from the file name.
+    served = entry.format or disk.image_format.name
     try:
         return DiskRecord(ImageFormat[served.upper()], entry.size_bytes, entry.image)
     except KeyError:
@@ -81,8 +82,8 @@ class DiskRecords:
         self.changing: set[str] = set()  # disks whose changes wait for `save_changes`
         self._read: Records | None = None  # the cached entries
         self._read_from: list[bytes] | None = None  # the file contents that `_read` came from
-        self._names: SimilarNames | None = None  # during `together`
-        self._neighbors: Neighbors | None = None  # during `together`
+        self._names: SimilarNames | None = None  # a cache, set only inside `together`
+        self._neighbors: Neighbors | None = None  # a cache, set only inside `together`
         self._changes: Records = {}  # not saved yet
 
     @contextmanager
