@@ -27,7 +27,7 @@ _BACKUPS_COMMANDS = (
 
 
 class _BackupCommand(click.Command):
-    """Rejects arguments that were meant as something else, but would become the destination."""
+    """Keeps `backup` from taking a mistyped option or `backups` subcommand as its destination."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not ctx.resilient_parsing:

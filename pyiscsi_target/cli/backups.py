@@ -119,7 +119,11 @@ def _listing_error(folder: str) -> OSError | None:
 @dry_run_option
 @json_result
 def verify(config: Path | None, folder: str, dry_run: bool) -> None:
-    """Verify backups. Unlike a generated command, this works without a lost server's config."""
+    """Verify the backups in `folder`.
+
+    This command is not generated from its action, because it must also work without a config, as
+    after the server was lost.
+    """
     config = config or optional_config()
     add_result(config=config)
     context = ActionContext(config or Path(), None, (), dry_run, inform, progress_bar)

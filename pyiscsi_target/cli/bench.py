@@ -201,7 +201,10 @@ def _warn(url: TargetUrl, probed: ProbeResult, *, writes: bool) -> None:
 
 @contextmanager
 def _progress() -> Iterator[Callable[[str], None]]:
-    """Show a line on a terminal. It is not animated, because that would add to the latencies."""
+    """Yield a function that shows a progress line on a terminal.
+
+    The line is not animated, because that would add to the measured latencies.
+    """
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda line: None

@@ -20,7 +20,10 @@ _USER = "admin"
 
 
 def import_from(source: str, config: Path, portals: Sequence[str]) -> None:
-    """Write `config`, and print the differences and remaining steps. Raises ExpectedError."""
+    """Write `config` from ceph-iscsi's settings in `source`. Raises ExpectedError.
+
+    Also prints what will differ from ceph-iscsi, and the steps that remain.
+    """
     require_unused(config)
     in_ceph = source.startswith(_IN_CEPH)
     gateways = _from_cluster(source) if in_ceph else read_gateways(Path(source))
@@ -41,7 +44,7 @@ def import_from(source: str, config: Path, portals: Sequence[str]) -> None:
 
 
 def _from_cluster(source: str) -> Gateways:
-    """Read the object from `rbd:POOL`, using the default Ceph configuration and user."""
+    """Read ceph-iscsi's settings from `rbd:POOL`, with the default Ceph configuration and user."""
     from ..storage.ceph.library import Cluster
 
     pool_name, _, name = source.removeprefix(_IN_CEPH).partition("/")

@@ -118,7 +118,7 @@ def _certificate(config: Config, *, is_usable: bool) -> Iterator[Message]:
 
 
 def _windows(config: Config, file: Path) -> Iterator[Message]:
-    """Warn of what keeps initiators from the portals of a Windows server."""
+    """Warn of blocked or conflicting portals, which initiators cannot reach, on Windows."""
     yield from blocked_portals(config, services_of(file))
     yield from ((("server", "portals"), text) for text in port_conflicts(config))
 

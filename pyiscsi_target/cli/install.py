@@ -26,7 +26,7 @@ from .web import SETUP_LINK_LIMITS, fingerprint_of, new_setup_link, running_url
 
 
 def _absolute(context: click.Context, parameter: click.Parameter, path: str | None) -> Path | None:
-    if path == "":  # as from an unset variable
+    if path == "":  # probably an unset shell variable
         raise click.BadParameter("must not be empty")
     return None if path is None else Path(os.path.abspath(path))
 

@@ -144,7 +144,7 @@ def boot_order_warnings(config: Config, file: Path) -> Iterator[Message]:
 
 
 def _is_ordered(mount: Mount, service: str, settings: unit_files.Settings) -> bool:
-    """Return whether the unit of a service, that of the mount, or fstab puts the mount first."""
+    """Return whether `mount` is ordered before `service`, by either of their units or by fstab."""
     required = map(Path, settings.get("RequiresMountsFor", ()))
     return (
         mount.unit in settings.get("After", ())

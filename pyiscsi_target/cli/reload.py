@@ -93,7 +93,9 @@ def _print(answer: ReloadResponse, config: Path, *, dry_run: bool) -> None:
     for line in (*answer.warnings, *answer.errors):
         echo(line, err=True)
     if not answer.changes and not answer.problems:
-        if not answer.errors:  # after an error, the server may have missed a change to a file
+        # After an error, do not claim that nothing has changed, because the server may have missed
+        # a change to a file.
+        if not answer.errors:
             echo("nothing has changed")
     elif answer.applied:
         echo("applied")

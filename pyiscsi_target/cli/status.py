@@ -151,7 +151,7 @@ def print_status(report: Json, console: Console) -> None:
 
 
 def _health(report: Json, names: Mapping[str, str]) -> str:
-    """Return the overall alert level or, if there are none, the state of the nodes."""
+    """Return the overall alert level or, if there are no alerts, the state of the nodes."""
     if report["health"] != "healthy":
         return str(report["health"])
     connected = {session["initiator"] for session in _host_sessions(report)}
@@ -184,7 +184,8 @@ def _silent_hosts(report: Json) -> set[str]:
 def _expected_hosts(report: Json, with_lost_path: set[str]) -> set[str]:
     """Return the hosts that should be connected.
 
-    They are registered on a disk that is in use, or have lost a path and such a disk in a failover.
+    These are the hosts that are registered on a disk that is in use. A host in `with_lost_path`
+    also counts if such a disk has failed over from it.
     """
     in_use = set()
     for session in _host_sessions(report):
@@ -366,7 +367,7 @@ def _failover(failover: Json, names: Mapping[str, str]) -> str:
 
 
 def _failover_time(failover: Json) -> str:
-    """Return the duration for a failover's line. An estimate also gets the time without writes."""
+    """Return the end of a failover's line: its duration, the time without writes, or both."""
     gap_s = failover["gap_s"]
     without_writes = "" if gap_s is None else f", {gap_s:.1f} s without writes"
     if failover.get("was_busy", True):

@@ -132,7 +132,7 @@ def unit_of(config: Config, path: Path) -> str:
 
 
 def packaged_unit() -> str:
-    """Return the unit of the Debian package, which must suit any disks."""
+    """Return the systemd unit of the Debian package, which is the same for every config."""
     return _UNIT.format(
         consumers=" ".join((ISCSID, *_CONSUMERS)),
         needed=debian_service.CONFIG.parent,
@@ -202,7 +202,8 @@ def _writable(config: Config, base_dir: Path) -> list[Path]:
     for backups in requirements.outermost(requirements.backup_directories(config)):
         if os.path.exists(backups):
             continue
-        # systemd skips a missing directory, so the server needs the parent to create it.
+        # systemd cannot make a missing directory writable. Make its parent writable instead, so
+        # that the server can create the directory.
         parent = backups.parent
         if parent == parent.parent:
             echo(f"Warning: create {backups} before you start the service", err=True)

@@ -151,7 +151,10 @@ def _follow(directory: Path, filters: Json) -> Iterator[Json]:
 
 
 def _records(directory: Path, filters: Json) -> Iterator[Json]:
-    """Yield the records of one server until it stops. Raises ControlError before the first."""
+    """Yield the trace records of one server until it stops.
+
+    Raises ControlError if the trace cannot be started.
+    """
     with asking(directory, "trace", **filters) as (_, incoming):
         yield from map(json.loads, incoming.lines())
     yield {"time": iso_time(time.time()), "kind": "stop"}

@@ -142,7 +142,8 @@ def validate(
             target,
             initiators,
             may_rename=not names,
-            # If the user specifies names or secrets, test the access that they have.
+            # With names or secrets from the user, add no temporary access rule, so that their real
+            # access is tested.
             may_add_rule=not names and chap_file is None,
             risks_data=allow_writes or idle,
         )

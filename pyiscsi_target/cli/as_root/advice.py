@@ -45,7 +45,7 @@ class RootCommand:
     is_packaged: bool
     scopes: Sequence[Scope]
     root_creates_files: bool
-    """Whether root creates the files in the arguments, even where the account could do so."""
+    """Whether root creates the files that the command names, even if the service's user could."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,10 @@ def inspect(command: RootCommand) -> Findings:
 
 
 def prepare(command: RootCommand, findings: Findings) -> None:
-    """Check the command, print its warnings, and adapt its advice. Raises ExpectedError."""
+    """Check that the command can access its paths as the service's user, and print any warnings.
+
+    This also installs the advice that later "Permission denied" errors get. Raises ExpectedError.
+    """
     _warn_of_private_program(command.account)
     os_errors.prefer_advice(partial(_advice, command, findings))
     for named in named_paths(command.name, command.values):
@@ -133,7 +136,10 @@ def _require_shared_mount(path: Path, account: Account) -> None:
 
 
 def _require_access(path: Path, obstacle: str | None) -> None:
-    """Reject a path that the command cannot even examine, or cannot read without root's help."""
+    """Raise ExpectedError if the command cannot examine `path`, or cannot read it at all.
+
+    `obstacle` is the reason why root cannot open the path for the command, or None if it can.
+    """
     try:
         os.stat(path)
     except PermissionError as error:
@@ -175,7 +181,10 @@ def _warn_of_new_owner(image: Path, command: RootCommand) -> None:
 
 
 def _owner_of_successor(image: Path, command: RootCommand) -> int | None:
-    """Return who will own the replacement or the copy of an image, or None if there is none."""
+    """Return the ID of the user who will own the file that replaces or copies an image.
+
+    Returns None if the command creates no such file.
+    """
     if command.name in ("disk snapshot", "disk restore"):
         return _owner_of_new_files(image.parent, command)
     if command.name in ("disk convert", "disk create") and command.values.get("force"):
@@ -206,7 +215,7 @@ def _owner_of_new_files(directory: Path, command: RootCommand) -> int:
 
 
 def _advice(command: RootCommand, findings: Findings, file: Path) -> str | None:
-    """Return what to append to "Permission denied", or None if the service's own advice fits."""
+    """Return the advice to append to "Permission denied", or None to use the standard advice."""
     if command.name == "backups list":  # this command prints its own advice
         return ""
     real = Path(os.path.realpath(file))

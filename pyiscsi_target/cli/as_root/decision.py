@@ -53,7 +53,7 @@ class _CommandLine:
     name: str
     """The command's full name, such as "disk add"."""
     values: Values
-    """Includes `config` if one is specified."""
+    """The words of each parameter. The key `config` is present only if a config is specified."""
     takes_config: bool
     first_argument: str | None
     """The first positional argument, which may be CONFIG even if `values` has no config."""
@@ -88,7 +88,8 @@ def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Servic
         if config != Path(given):
             words = _replace_config(words, given, str(config))
 
-    values: Values = {}  # root opens nothing for tab completion
+    # During tab completion, the values stay empty, so that root opens no paths for the command.
+    values: Values = {}
     if not is_completing:
         values = {**line.values, "config": [str(config)]}
     if not advice.is_program_public():
@@ -137,7 +138,11 @@ def _replace_config(words: Sequence[str], old: str, new: str) -> list[str]:
 
 
 def _import_in_advance(load: _Load, command: str) -> None:
-    """Import all actions and the command's group, which cover most of its imports on demand."""
+    """Import all actions and the command's group, while this process is still root.
+
+    The service's user may be unable to read these modules. They cover most of what a command
+    imports on demand.
+    """
     import_module("pyiscsi_target.admin.actions.all")
     group = load(command.split()[0])
     if isinstance(group, Group):
@@ -145,7 +150,7 @@ def _import_in_advance(load: _Load, command: str) -> None:
 
 
 def _continue_as(service: Service, command: str, values: Values) -> None:
-    """Switch to the service's user, while a root process helps with the paths in `values`."""
+    """Switch to the service's user, leaving a root process to access the paths in `values`."""
     account = _account(service)
     directory = working_directory()
     arguments = named_paths(command, values)
@@ -183,7 +188,10 @@ def _account(service: Service) -> Account:
 
 
 def _pipes(arguments: Sequence[Named]) -> dict[str, int]:
-    """Map each argument like /dev/fd/63, as from a shell's `<(...)`, to root's descriptor."""
+    """Return the open file descriptor for each argument that names one, such as /dev/fd/63.
+
+    A shell passes such a path for `<(...)`.
+    """
     pipes = {}
     for argument in arguments:
         path = str(argument.path)
@@ -253,7 +261,8 @@ def _owner_of_paths(line: _CommandLine, services: Sequence[Service]) -> Service 
 def _is_dedicated(service: Service) -> bool:
     """Return whether the service runs under a system account, rather than a person's.
 
-    The other files of a person have nothing to do with the service.
+    If the account is a person's, the fact that it owns a file does not tie that file to the
+    service.
     """
     assert sys.platform != "win32"  # for mypy
     import pwd
@@ -298,7 +307,8 @@ def _local_configs(services: Sequence[Service]) -> list[Path]:
     """
     has_default = os.path.lexists(config_file.DEFAULT_CONFIG)
     if config_file.from_environment() is None and not has_default:
-        # `local_candidates` would read the services' files to find out which are configs.
+        # `local_candidates` would read the files in this directory to find out which are configs.
+        # Root must not read a service's files, so assume that those are configs.
         services_files = _services_files(services)
         if services_files:
             return services_files

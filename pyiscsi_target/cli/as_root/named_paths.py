@@ -47,7 +47,10 @@ class Named:
     """For a directory, which of its entries the command uses. None for a file."""
 
     def scopes(self, account: Account) -> Iterator[Scope]:
-        """Yield what root may do at this path, which is nothing if the account can redirect it."""
+        """Yield the scopes in which root may act for the command at this path.
+
+        There are none if the service's `account` could redirect the path, as with a link.
+        """
         with suppress(OSError, ValueError):  # ValueError: a NUL character
             real = resolve(self.path, account)
             if self.entries is None:
@@ -152,7 +155,7 @@ def _recovery_directory(word: str, values: Values) -> Named | None:
 _READ_IMAGE, _CHANGED_IMAGE = _disk_or_file(Use.READ), _disk_or_file(Use.WRITE)
 _OUTPUT = _file(Use.WRITE)
 
-# By the name of a parameter, or by a command and the name of its parameter
+# The role of each path parameter. A key is a parameter name, optionally preceded by a command.
 _ROLES: Mapping[str, _Role] = {
     "ceph_conf": _file(Use.READ),
     "chap_file": _file(Use.READ),

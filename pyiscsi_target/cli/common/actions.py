@@ -251,7 +251,7 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
         elif (secret := annotation_of(field, FromStdin)) is not None:
             if values.pop(name, False) or field.is_required() or secret.is_implied(values):
                 prompts[name] = secret.prompt
-        elif option == "--name" and values.get(name) == "":  # as from an unset shell variable
+        elif option == "--name" and values.get(name) == "":  # probably an unset shell variable
             del values[name]
         elif option is not None and isinstance(values.get(name), tuple):
             # This option replaces a whole list. Keep blank entries, so that they are rejected.

@@ -37,13 +37,16 @@ def why_unchangeable(path: Path) -> str | None:
 
 
 def reject_original(path: Path) -> None:
-    """Raise ExpectedError if an image, a config or a state directory is in an original backup."""
+    """Raise ExpectedError if an image, a config or a state directory is part of a backup.
+
+    A copy of a backup does not count.
+    """
     if (message := why_unchangeable(path)) is not None:
         raise ExpectedError(message)
 
 
 def protect_images(*images: Path) -> None:
-    """Reject a write to these files if one is in an original backup, and warn of a copy."""
+    """Raise ExpectedError if an image is part of a backup. Only warn if it is in a copy of one."""
     for image in images:
         reject_original(image)
     _warn_of_copies(images)
@@ -60,11 +63,14 @@ def protect_config(file: Path, config: Config, written_disks: Iterable[str] = ()
             paths[name] = str(image)
     images = []
     for name, real_path in real_paths(paths).items():
-        if Path(real_path).parent.name == DISKS:  # other images are not accessed, as they may hang
+        # Examine only the images whose directory is named like that of a backup, because accessing
+        # the others could hang.
+        if Path(real_path).parent.name == DISKS:
             images.append(Path(paths[name]))
     for image in images:
         backup = original_with(image)
-        # Earlier releases attached such images, and their servers must still start.
+        # Accept an image that is already served writable. Earlier releases could attach an image
+        # inside a backup, and those servers must still start.
         if backup is not None and not _was_served_writable(image, state_dir):
             raise ExpectedError(str(backup_error(image, backup)))
     _warn_of_copies([file, state_dir, *images])

@@ -160,7 +160,8 @@ def default_config(context: click.Context | None = None) -> Path:
 def optional_config() -> Path | None:
     """Return and report the default config, for a command that also works without one.
 
-    The directory's only config is ignored if it is invalid, because nobody has asked for it.
+    A config that was chosen only because it is the only one in the current directory is ignored if
+    it is invalid, because the user has not asked for it.
     """
     config = find_config() if local_candidates() else None
     if config is not None and config not in (from_environment(), DEFAULT_CONFIG):
@@ -174,8 +175,8 @@ def optional_config() -> Path | None:
 def config_for_disks(disks: Sequence[str]) -> Path | None:
     """Return and report the default config if `disks` are disk names rather than image files.
 
-    A name that does not exist still counts as an image file if it looks like a path and the config
-    has no such disk.
+    An argument that is not an existing file still counts as an image file if it looks like a path,
+    and the config has no disk of that name.
     """
     if any(map(is_file, disks)) or not (found := _candidates()):
         return None
@@ -183,7 +184,8 @@ def config_for_disks(disks: Sequence[str]) -> Path | None:
     if paths and not paths.issubset(_default_disks()):
         return None
     if found != [DEFAULT_CONFIG] and any(map(_has_snapshots, disks)):
-        return None  # a lost image, whose snapshots can still be listed
+        # The argument names a missing image file, whose snapshots can still be listed.
+        return None
     return default_config()
 
 
@@ -247,7 +249,7 @@ class ConfigPath(ReadablePath):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> Path:
-        if value == "":  # as from an unset shell variable
+        if value == "":  # probably an unset shell variable
             self.fail("must not be empty", param, context)
         path = super().convert(value, param, context)
         if isinstance(param, click.Argument):
@@ -318,7 +320,9 @@ class _ConfigArgument(click.Argument):
                 return with_config
             without = other_values, surplus, _ = parse([str(DEFAULT_CONFIG), *args])
             del other_values[self.name]
-            if "config_option" in values:  # a second config is rejected later
+            if "config_option" in values:
+                # With --config, the first argument is CONFIG only if it would otherwise be left
+                # over. `given_config` then rejects the two configs.
                 is_given = bool(surplus) and names_config(values[self.name])
             else:
                 is_given = self.is_given(ctx, values, other_values, too_many=bool(surplus))

@@ -13,7 +13,9 @@ from pathlib import Path
 from ...util.files import remove
 from ...util.os_errors import VOLUME
 
-MOUNT_POINT_MODE = 0o515  # as in the Dockerfile; no user chooses this mode for a directory
+# The mode that the Dockerfile gives the mount point. No user would choose this mode, so it
+# identifies a new volume.
+MOUNT_POINT_MODE = 0o515
 SHARED_MEMORY = Path("/dev/shm")  # writable even in a read-only container
 
 

@@ -50,7 +50,7 @@ _SUGGESTIONS = {
     "target password": "target secret",
 }
 
-# Commands that are easily confused. The help of each one ends with its table.
+# Groups of commands that are easily confused. The help of each command ends with its group.
 _RELATED = (
     {
         "disk add": "Create a new disk and serve it.",
@@ -160,7 +160,8 @@ class Group(click.Group):
             self.loaded[name] = command
 
     def add_command(self, cmd: click.Command, name: str | None = None) -> None:
-        self.loaded[str(name or cmd.name)] = cmd  # click would read `commands`, which imports all
+        # The inherited method would read `commands`, which imports every subcommand.
+        self.loaded[str(name or cmd.name)] = cmd
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         self._import(cmd_name)

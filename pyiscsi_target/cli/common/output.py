@@ -89,7 +89,8 @@ def prepare_output() -> None:
         if sys.platform == "win32" and stat.S_ISFIFO(os.fstat(out.fileno()).st_mode):
             pipe = io.BufferedWriter(_Pipe(out.fileno(), "w", closefd=False))
             out = sys.stdout = io.TextIOWrapper(pipe, out.encoding, out.errors)
-    if out.errors in ("strict", "surrogateescape"):  # the defaults; Windows uses the second
+    # Replace only Python's default error handlers. Windows uses "surrogateescape".
+    if out.errors in ("strict", "surrogateescape"):
         out.reconfigure(errors="in_ascii")
 
 

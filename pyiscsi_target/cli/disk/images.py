@@ -456,7 +456,11 @@ def _allocated(image: ImageDescription) -> str:
 
 
 def bar(shares: list[float]) -> str:
-    """Draw the allocation map: one character per fraction, darker if larger. Only 0 is blank."""
+    """Draw the allocation map, with one character for each part of the disk.
+
+    `shares` has the allocated fraction of each part. A larger fraction is darker, and only 0 is
+    blank.
+    """
     steps = len(_SHADES) - 1
     return "".join(_SHADES[min(steps, ceil(share * steps))] for share in shares)
 
@@ -609,12 +613,15 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
     still intact; run the command again.
     """
     image = find_image(child, config, parent_folders)
-    reject_original(image.path)  # before an error about its parent suggests a way to continue
+    # Reject an image in a backup first. Otherwise, an error about its parent could suggest a way to
+    # continue.
+    reject_original(image.path)
     with mapped_errors(image.path):
         parents = ancestors(image.path, image.parent_folders)
     protect_images(image.path, *parents[:1])
     with mapped_errors(image.path), progress_bar("merging") as progress:
-        require_closed(image.path)  # the child must be deleted after the merge
+        # Fail now if the child is open, because it must be deleted after the merge.
+        require_closed(image.path)
         parent = asyncio.run(merge_image(image.path, progress, parent_folders=image.parent_folders))
         remove(image.path)
         discard_journal(image.path)

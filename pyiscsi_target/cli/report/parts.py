@@ -97,7 +97,7 @@ def reservations(config: Config) -> Json:
 
 def journal() -> list[str]:
     """Return the end of the systemd service's log, including earlier runs."""
-    if has_root_parent():  # the service's user may not read the journal
+    if has_root_parent():  # the service's user may lack permission to read the journal
         return [*ask_root("journal")]
     if shutil.which("journalctl") is None:
         return ["This system has no journal. Please attach the server's log to your report."]

@@ -44,7 +44,8 @@ _KNOWN = {field.alias or name for model in _MODELS for name, field in model.mode
 _NAMED = {"disks", "targets", "luns"}  # tables whose keys the user chooses
 _CHAP = {"chap", "mutual_chap"}
 _SECRET_BYTES_MAX = 4096  # size limit for a secret or token file
-_IN_LINK = r"(?<=#setup=|#token=)[\w-]+"  # the log may have links whose tokens are not stored
+# Matches the token in a web UI link. The log may contain tokens that are no longer stored.
+_IN_LINK = r"(?<=#setup=|#token=)[\w-]+"
 _SHORT = 8  # a shorter secret is redacted only as a whole word
 
 

@@ -15,7 +15,7 @@ from ...util.files import discard, read_file, remove, replace
 
 
 def require_writable(path: Path | None) -> None:
-    """Raise StartError if the file could not be created, before the server opens its ports."""
+    """Raise StartError if the ready file cannot be created. Call this before opening any port."""
     if path is None:
         return
     try:

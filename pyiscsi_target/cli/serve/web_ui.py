@@ -52,7 +52,9 @@ async def start_web(
         except OSError:  # the web process of a killed server needs a moment to exit
             await asyncio.sleep(WEB_RETRY_S)
             web = create()
-    except (OSError, ExpectedError) as error:  # never fall back to HTTP or another certificate
+    except (OSError, ExpectedError) as error:
+        # If the certificate is unusable, run without the web UI. Never fall back to HTTP or to
+        # another certificate.
         _log_failure(error, endpoint, metrics)
         return None
     web.start()
@@ -62,7 +64,7 @@ async def start_web(
 
 def _log_failure(error: OSError | ExpectedError, *endpoints: Endpoint | None) -> None:
     hint: str | None
-    if isinstance(error, OSError):  # from the address or from the token file
+    if isinstance(error, OSError):  # binding the address or opening the token file has failed
         file, why = error.filename, reason(error)
         hint = None if file else "set `web` in the config to another address, or to `false`"
         if hint and is_port_conflict(error):
