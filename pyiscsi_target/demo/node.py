@@ -88,7 +88,8 @@ class Node:
     async def clear_disk(self) -> None:
         """Remove the records, registrations and reservation of an earlier run.
 
-        The write comes first, because the server would otherwise report the new run as a failover.
+        The records are erased before the reservation is cleared, because the server would otherwise
+        report the new run as a failover.
         """
         await self._disk.register_and_ignore(self.key)
         await self._log.erase(self.session)
@@ -212,7 +213,10 @@ class Node:
         self.wait = None
 
     async def _challenge(self) -> bool:
-        """Change the key, which a live owner would preempt. Return True if the owner has failed."""
+        """Challenge the owner by changing this node's key, which a live owner would preempt.
+
+        Returns True if the key survives, which means that the owner has failed.
+        """
         challenge_s = self._scene.timing.challenge_s
         await self._disk.register(self.key | CHALLENGE, existing=self.key)
         self.challenging = True

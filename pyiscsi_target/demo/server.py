@@ -73,7 +73,10 @@ class DemoServer:
         )
 
     async def perform(self, simulation: Simulation) -> Outcome:
-        """Run a simulation. Raises ClientError, or DemoFailed, even for a logged server error."""
+        """Run a simulation, and return its outcome.
+
+        Raises ClientError and DemoFailed. An error in the server's log also raises DemoFailed.
+        """
         self.errors.clear()
         outcome = await simulation.run()
         if self.errors:

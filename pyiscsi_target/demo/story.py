@@ -13,8 +13,9 @@ EventType = Literal["step", "record", "wait", "power", "refused", "good"]
 class Event:
     """Something that `node` did, `at_s` seconds after the start.
 
-    `text` assumes knowledge of reservations, and `sentence` does not. Both follow the node's name.
-    `disk` is a short label for the disk column, such as "12" for record 12.
+    `text` describes it in technical terms for the terminal, and `sentence` in plain words for the
+    web UI. Both are shown after the node's name. `disk` is a short label for the disk column, such
+    as "12" for record 12.
     """
 
     at_s: float

@@ -94,7 +94,7 @@ class LiveTimeline:
         room = max(_LOG_LINES_MINIMUM, self._console.height - self._lines_of(heads) - _LINES_BELOW)
         rows = self._rows[-room:]
         while len(rows) > 1 and self._lines_of(_log(rows, width)) > room:
-            del rows[0]  # narrow terminals wrap lines
+            del rows[0]  # on a narrow terminal, a row can take several lines
         return Group(heads, _log(rows, width))
 
     def _lines_of(self, part: RenderableType) -> int:
