@@ -256,7 +256,8 @@ def _overwrite_keeping_copy(
 ) -> Outcome:
     """Like `_overwrite_secret`, but save the old secret first. The user may have no other copy."""
     directory = context.file.absolute().parent
-    if not os.access(directory, os.W_OK):  # a read-only config does not prevent a rotation
+    # If the config's directory is read-only, change the secret anyway, without a copy.
+    if not os.access(directory, os.W_OK):
         warning = f"No copy of the old secret can be saved, because {directory} is not writable."
         context.inform(logging.WARNING, warning)
         return _overwrite_secret(context, target, chap, secret)
@@ -343,7 +344,8 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
 def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> None:
     """Warn of the connected initiators that will need the new secret for their next login.
 
-    The server cannot give this warning, because in a preview the secret is not in its file yet.
+    The server cannot give this warning itself, because a dry run does not write the secret file
+    that it would have to read.
     """
     targets, status = ConfiguredTargets(config), current_status(config)
     if not status:

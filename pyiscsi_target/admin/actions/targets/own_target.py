@@ -58,8 +58,11 @@ def find_access(
     """Find a portal of the running server at which the `wanted` target allows `names`.
 
     With `may_rename`, fall back to names that the target allows. The result can then have fewer
-    names than were asked for. `may_add_rule` accepts a target that allows only the addresses of
-    other machines, unless the client `risks_data` and a LUN could mean several disks.
+    names than were asked for.
+
+    With `may_add_rule`, a target that allows only the addresses of other machines is accepted too,
+    and the result `needs_rule`. That is rejected if the client `risks_data` and the target's
+    initiators have different LUN maps, because the client could then affect the wrong disk.
 
     Raises ExpectedError.
     """

@@ -290,8 +290,8 @@ def _replace_initiators(
 ) -> None:
     """Make `texts` the target's initiators, keeping the order and settings of those that stay."""
     rules = edit.config.targets[target].initiators
-    # First match the texts against the existing entries as the lists show them. An entry that has
-    # both a name and an address cannot be written in any other way.
+    # First match the texts against the existing entries, in the forms that the `list` commands
+    # show. Only those forms can specify an entry that has both a name and an address.
     exact = {form.lower(): str(rule) for rule in rules for form in (str(rule), microsoft_id(rule))}
     wanted = [exact[text.lower()] for text in texts if text.lower() in exact]
     others = [text for text in texts if text.lower() not in exact]

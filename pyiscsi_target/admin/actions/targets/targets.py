@@ -118,7 +118,7 @@ class DisableTarget(Action):
 
 
 def sessions_on(config: Config, target: str) -> Iterator[str]:
-    """Yield a reason for `require_unused` if initiators are logged in to the target."""
+    """Yield a message for `require_unused` that lists the logged-in initiators, if any."""
     status = current_status(config)
     sessions = status["sessions"] if status else []
     initiators = sorted(
@@ -181,7 +181,8 @@ class RemoveTarget(Action):
             mapped = config.targets[target].disks
             ignored = ignored_reservations(context, config, mapped, self.ignore_reservations)
             if self.keep_disks:
-                # The server checks for users only when a disk is removed, so check for them here.
+                # The server checks whether a disk is in use only when the disk is removed. These
+                # disks are kept, so check them here.
                 uses = uses_of(config, target, mapped, ignored)
                 harmful, disks = require_unused(context, uses, force=self.force), []
             elif not self.force:

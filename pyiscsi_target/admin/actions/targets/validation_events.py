@@ -38,9 +38,9 @@ def announced_connections(state_dir: Path | None, target: str) -> Iterator[str]:
 
 @contextmanager
 def announced(state_dir: Path, target: str) -> Iterator[Callable[[str], None]]:
-    """Make the server list the block as a single validation event.
+    """Make the server report the validation that runs in the block as a single event.
 
-    The block passes its result to the yielded function.
+    Yields a function to call with the result of the validation.
     """
     results = ["It did not finish."]
     with announced_connections(state_dir, target) as run:

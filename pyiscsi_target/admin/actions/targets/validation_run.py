@@ -31,11 +31,11 @@ def only_validation(state_dir: Path) -> Iterator[None]:
 def validate_with(
     access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
 ) -> Report:
-    """Call `run` as a validation that the server knows of, and add the caveats to its report.
+    """Announce a validation to the server, call `run`, and add `access.caveats` to its report.
 
     `run` receives `options` with the CHAP secret for discovery.
 
-    If the access `needs_rule`, call this inside `only_validation`. Raises ExpectedError.
+    If `access.needs_rule` is set, call this inside `only_validation`. Raises ExpectedError.
     """
     options = replace(options, discovery_credentials=access.discovery_credentials)
     with announced(state_dir, access.url.target) as finish:
