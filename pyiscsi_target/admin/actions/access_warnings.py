@@ -110,7 +110,7 @@ def _is_locked(image: Path) -> bool:
 
 
 class _Match(NamedTuple):
-    """An access rule, and the subset of the command's initiators whose logins it decides."""
+    """An access rule, and those of the initiators named by a command that log in through it."""
 
     rule: InitiatorRule
     initiators: InitiatorRule
@@ -155,7 +155,8 @@ class _TargetChange:
         elif key.key is None:
             yield from self._of_allowed(self._new_entries[key.entry])
         elif key.key != "luns":
-            # A changed LUN map needs no warning, because commands only rename or remove its disks.
+            # A change to an entry's LUN map needs no warning, because a command changes that map
+            # only when it renames or removes a disk.
             yield from self._of_setting(self._new_entries[key.entry])
             if key.key == "chap":
                 yield from self._of_missing_mutual_secret(self._new_entries[key.entry])
@@ -271,9 +272,10 @@ class _TargetChange:
             yield "has a different LUN map"
 
     def _deciding(self, rule: InitiatorRule) -> Iterator[tuple[InitiatorRule, InitiatorRule]]:
-        """Yield (entry, initiators) for each entry that now decides a login that `rule` matches.
+        """Yield each entry of the new config that applies to logins which `rule` matches.
 
-        If `rule` names a connected node, only the addresses of its sessions are considered.
+        Each entry is paired with the initiators to which it applies. If `rule` names a connected
+        node, only the addresses of its sessions are considered.
         """
         logins = []
         if rule.is_node:
@@ -289,7 +291,10 @@ def _login_of(session: SessionReport) -> InitiatorRule:
 
 
 def _is_intended(rule: InitiatorRule, named: InitiatorRule) -> bool:
-    """Return whether `rule` is a deliberate exception to the group that a command has `named`."""
+    """Return whether the command has `named` a group, and `rule` is more specific than it.
+
+    Such a rule is taken to be a deliberate exception.
+    """
     return not named.is_node and is_exception(rule, named)
 
 

@@ -27,7 +27,10 @@ from .locks import Lock, disk_lock
 
 MAX_TEXT = 1000
 FROM_CLI = {"from_cli": True}
-"""The validation context of command-line arguments, which the operating system already limits."""
+"""The pydantic context for command-line arguments, which skips the length and Unicode checks.
+
+The operating system already limits these arguments.
+"""
 
 T = TypeVar("T")
 
@@ -94,7 +97,7 @@ class FromStdin:
 
 @dataclass(frozen=True, slots=True)
 class FormField:
-    """Shows a field in the web UI's form, unless the button already determines its value.
+    """Marks a field that the web UI's form shows, unless the clicked button supplies its value.
 
     `choices` identifies the list of values that the web UI suggests. In a drop-down list, `example`
     is the label of the entry that leaves the field unset.
@@ -149,7 +152,7 @@ class Button:
     """Describes how the web UI offers an action."""
 
     on: str
-    """The kind of object that shows the button."""
+    """Where the web UI shows the button: a kind of object, such as `disk`, or a list of them."""
     label: str
     title: str
     """The title of the dialog. It may refer to fields, as in `Detach disk "{disk}"`."""

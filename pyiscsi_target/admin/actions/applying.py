@@ -39,7 +39,8 @@ class EditResult(NamedTuple):
     """The server's response to an edit of the config, and the resulting access warnings."""
 
     response: ReloadResponse | None  # None if no server is running
-    served: Config  # the changed config, without the edits that remain pending
+    # The changed config, without any edits of the file that the server has yet to apply.
+    served: Config
     access_warnings: list[str]
 
     @property
@@ -210,7 +211,11 @@ def _preview(
 def _request_edit(
     context: ActionContext, before: Config, after: Config, force: bool | None, **options: object
 ) -> EditResult:
-    """Request a reload. If pending edits would block a revocation, apply it without them."""
+    """Request a reload of the edited config.
+
+    If the edit revokes access and the server rejects the file's pending edits, only the revocation
+    is applied.
+    """
     request = partial(_request_reload, context, before, force, **options)
     keys = [*dict.fromkeys((*context.access_keys, *changed_access(before, after)))]
     sessions = context.sessions(before) if any(key.entry for key in keys) else ()
@@ -226,8 +231,8 @@ def _request_edit(
     if response is not None and response.text is not None:
         before = running
         after = config_from_text(context.file, response.text)
-        # The server has applied the change to its running config, so it may have removed other
-        # entries than the edit of the file did.
+        # The server has applied the revocation to its running config instead of loading the file,
+        # so it may have removed different access entries. Warn about those too.
         keys += (key for key in changed_access(before, after) if key.key is None)
     warnings = [*access_warnings(context, before, after, keys, sessions)]
     if response is None and keys:

@@ -19,7 +19,9 @@ from ..control.names import display_name, expand_name, initiator_name
 from .inventory import current_status
 
 _MAX_LISTED = 20
-_EXACT = "name="  # no iSCSI name contains "="
+# A target given with this prefix is never treated as an abbreviation. The prefix is unambiguous,
+# because no iSCSI name contains "=".
+_EXACT = "name="
 
 
 def require_target(config: Config, path: Path, wanted: str | None) -> str:

@@ -50,7 +50,7 @@ class Outcome:
     config: Config | None = field(default=None, compare=False)
     """The changed config. It contains secrets."""
     served: Config | None = field(default=None, compare=False)
-    """The changed config without the edits that remain pending."""
+    """The changed config without any edits of the file that the server has yet to apply."""
     changes: tuple[Json, ...] = ()
     """Dry run: the planned changes and the affected sessions, as in `reload --dry-run`."""
     harmful: tuple[str, ...] = ()
@@ -96,7 +96,7 @@ class ActionContext:
 
     file: Path
     web_state_dir: Path | None = None
-    """The `state_dir` of a server that must be running, or None to work without one."""
+    """For the web UI, the `state_dir` of its server, which must be running. Otherwise None."""
     parent_folders: tuple[Path, ...] = ()
     """Additional directories that may contain parent images."""
     dry_run: bool = False
@@ -191,7 +191,10 @@ class ActionContext:
         return for_change(self.file, saved, new, warn, named=named, may_grant=not self.from_web_ui)
 
     def will_grant(self, path: Path, saved: Config, new: Config, named: Needs) -> bool:
-        """Return whether `grants_for` covers a path or an item directly in it, without warning."""
+        """Return whether the service will be granted access to `path` or to an item directly in it.
+
+        Unlike `grants_for`, this shows no warnings.
+        """
         quiet = replace(self, inform=lambda level, text: None)
         grants = quiet.grants_for(saved, new, named)
         return any(resolved(path) in (grant.path, grant.path.parent) for grant in grants)

@@ -99,7 +99,8 @@ class Execution:
         if isinstance(run, Run):
             result.output[:0] = [*self._warnings, *self._reasons]
         else:
-            # Put the reasons for full reads last, because a dialog shows only the first lines.
+            # The messages about why whole disks were read go last, because the web UI's dialog
+            # shows only the first lines.
             result.output += self._reasons
             result.warnings = self._warnings
         return result
@@ -159,12 +160,13 @@ def _watch_server(cancel: Event) -> None:
 
 def main() -> None:
     """Carry out the run that the standard input describes, unless that input is closed first."""
-    # Ignore SIGTERM, which systemd sends to all of the service's processes. The server stops this
-    # one.
+    # Ignore SIGTERM, which systemd sends to all of the service's processes, because the server
+    # stops its workers itself.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     # Discard log events, because they would only repeat what the result reports.
     logging.getLogger().addHandler(logging.NullHandler())
-    # Read without a buffer, which could swallow a cancellation that follows the first line.
+    # The first line describes the run, and further input cancels it. Read unbuffered, because a
+    # buffer could swallow that cancellation.
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as unbuffered:
         if not (line := unbuffered.readline()):
             return

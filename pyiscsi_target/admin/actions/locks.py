@@ -52,9 +52,9 @@ def disk_lock(config: Config, disk: str, *, shared: bool = False) -> Lock:
 
 
 def backups_lock(destination: Path, *, shared: bool = False) -> Lock:
-    """Return the lock that a restore shares, and that the removal of a backup needs.
+    """Return the lock of a backup destination: shared to restore, exclusive to remove a backup.
 
-    It covers the destination, because removing one backup rewrites those that depend on it.
+    It covers the whole destination, because removing a backup rewrites those that depend on it.
     """
     return Lock(f"the backups in {os.path.realpath(destination)}", shared)
 

@@ -363,7 +363,8 @@ def _test_program(config: Config) -> Outcome:
     program = [*config.server.on_problem]
     answer = ask(config.server.state_dir, "test_message", program=program)
     name = program[0]
-    # If the name is not a file, it may be a whole command line with a secret URL.
+    # If `name` is not a file, it may be a whole command line that contains a secret URL, so report
+    # only its first word.
     if not os.path.isfile(name):
         name = name.partition(" ")[0]
     output = f": {answer['output']}" if answer["output"] else ""

@@ -52,11 +52,11 @@ def release_unused(file: Path, before: Config, *after: Config, delete: bool) -> 
 
 
 def _unused_files(file: Path, before: Config, after: Iterable[Config]) -> set[Path]:
-    """Return the secret files that only `before` uses, and their copies."""
+    """Return the secret files that only `before` uses, and the copies of their old secrets."""
     used = {secret for config in after for secret in _secret_files(config)}
     unused = _secret_files(before) - used
-    # A copy is named after its file's base name. Keep the copies if a file with the same name in
-    # another directory is still in use.
+    # The saved copies of old secrets are named after their secret file, without its directory. Keep
+    # them if a secret file with the same name in another directory is still in use.
     uses = {_use_of_copies(secret, file) for secret in unused}
     uses -= {_use_of_copies(secret, file) for secret in used}
     for use in uses:

@@ -175,7 +175,7 @@ class SettingInfo(TypedDict):
     help: str
     """A one-line summary of the `description`."""
     unit: str | None
-    """`size` or `throughput` if values include their unit, or else the unit of the number."""
+    """The unit of a plain number, or `size` or `throughput` if each value includes its own unit."""
     description: str
     values: list[str]
     """The setting's value as `--set` takes it, or the entries of a list. A secret is `***`."""

@@ -238,8 +238,7 @@ class Attach(Action):
                 else map_disk(context, edit, target, disk, self.lun, is_new=is_new)
             )
             # A new RAM disk or image must not inherit the state of a former disk with the same
-            # name. The exception is a file for which the user gave that name, because it may be
-            # that disk.
+            # name. But if the user gave that name for a file, the file may be the former disk.
             is_successor = is_volatile(self.disk) or (self.create and not self.name)
             if self.cdrom or (is_successor and disk not in config.disks):
                 take_name(context, config, disk, keeps_identity=is_returning)
@@ -334,7 +333,8 @@ class Attach(Action):
             edit.document, name, new.path, block_size, written, new.size_bytes, other_keys=keys
         )
         if new.size_bytes is not None:
-            # A stopped server creates the image at its next start.
+            # Check the creation only if the server is running. A stopped server does not create the
+            # image until its next start.
             if is_in_use(config.server.state_dir):
                 disk, was = edit.draft()[1].disks[name], known.format_of(name)
                 require_creatable(context, edit, name, image_needs(image))

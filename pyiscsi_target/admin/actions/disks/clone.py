@@ -138,7 +138,7 @@ class CloneDisk(Action):
     def _check_source(
         self, context: ActionContext, config: Config, source: str, clone: Path
     ) -> tuple[Path | None, int]:
-        """Check the source, and return its snapshot file (or None) and the most data to copy."""
+        """Check the source, and return its snapshot file, if any, and the maximum bytes to copy."""
         if is_volatile(config.disks[source].path):
             raise config_error(context.file, ("disks", source), "a RAM disk cannot be cloned")
         block_bytes = _whole_block_bytes(clone)

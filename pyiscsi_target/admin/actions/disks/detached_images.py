@@ -32,7 +32,7 @@ class DetachedImageInfo(TypedDict):
     path: str
     allocated_bytes: int
     detached: str | None
-    """Null if the time was not recorded."""
+    """When the disk was detached; null if the time was not recorded."""
     why_kept: str | None
     """Why the image cannot be deleted; null if it can."""
     deletable_with_snapshots: bool

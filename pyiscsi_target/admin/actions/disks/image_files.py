@@ -109,7 +109,8 @@ class _Files:
             with suppress(StorageError):  # a damaged image can be restored too
                 self._sizes_bytes[disk] = self._measure(image)
         elif change is not RESTORE and change is not TAKE:
-            # A deletion writes to the parents, so open the chain to check that they are allowed.
+            # Deleting a snapshot writes to the image's parents, so open the chain to check that
+            # they are in permitted directories.
             self._measure(image)
         # Other programs may read a raw image while it is copied for a snapshot.
         self._locks.lock(image, shared=change is TAKE and not supports_differencing(image))
@@ -155,8 +156,8 @@ class _Files:
         try:
             step(self._locks)
         except StorageError:
-            # Release all locks. Otherwise, the shared ones would prevent undoing the snapshots that
-            # were already taken of the other images.
+            # Release the locks on all images. Otherwise, the shared locks would prevent undoing the
+            # snapshots that this request has already taken of other images.
             self._held.close()
             raise
 

@@ -90,10 +90,12 @@ def _seen_luns(
 ) -> list[tuple[int, str]]:
     """Return the (LUN, disk) pairs that initiators may have cached, including detached disks.
 
-    A running server knows what each session has seen. Otherwise, initiators may reconnect and
-    expect any disk that the target has ever had. `reused` is the name of a new disk. Where a
-    session knows a former disk of that name, it is returned as "", so that the new disk avoids that
-    LUN. Without a server, the name is kept, so that a rebuilt lab gets its LUNs back.
+    A running server knows what each session has seen. Without a server, the result is every disk
+    that the target has ever had, because initiators may reconnect and expect any of them.
+
+    `reused` is the name of the disk being added, if that disk is new. If a session knows a former
+    disk of that name, its pair has the name "", so that the new disk avoids that LUN. Without a
+    server, such a pair keeps its name, so that recreated disks get their former LUNs.
     """
     try:
         sessions = ask(config.server.state_dir, "status")["sessions"]

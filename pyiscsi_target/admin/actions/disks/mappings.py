@@ -185,7 +185,10 @@ class UnmapDisk(Action):
 def ignored_reservations(
     context: ActionContext, config: Config, disks: Collection[str], is_wanted: bool
 ) -> tuple[str, ...]:
-    """If `is_wanted`, return the disks that are reserved but not in use, and warn about each."""
+    """Return the disks that are reserved but have no sessions, and warn about each of them.
+
+    `is_wanted` is whether the user has asked to ignore such reservations. If not, return no disks.
+    """
     if not is_wanted or (status := current_status(config)) is None:
         return ()
     users = disk_users(config, status["sessions"])

@@ -365,7 +365,7 @@ def warn_of_former_disk(context: ActionContext, config: Config, name: str) -> No
 
 
 def fresh_name(stem: str, taken: Collection[str]) -> str:
-    """Return `stem`, numbered if a disk in the config has that name."""
+    """Return `stem` as a disk name, with a number appended if it is already `taken`."""
     names = (f"{stem}{suffix}" for suffix in numbers())
     return next(name for name in names if not _is_taken(name, taken))
 

@@ -37,8 +37,8 @@ def previous_settings(
     settings = detachment.settings | detachment.other_settings
     if name not in former_names or settings.get("block_size") == SECTOR_BYTES:
         settings.pop("block_size", None)  # `new_disk` determines it from the image
-    # Drop a unique value, such as a serial number, that another disk has taken over, as a copy of
-    # the image may have.
+    # Drop a setting that must be unique, such as a serial number, if another disk now has the same
+    # value. That disk may be a copy of this image.
     for key in keys_with(Trait.UNIQUE, DiskConfig):
         if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
             del settings[key]

@@ -259,7 +259,8 @@ def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) 
         # Revert the sizes, except after a second Ctrl-C, when the server may still be expanding the
         # disks.
         if spellings and not isinstance(error.__context__, KeyboardInterrupt):
-            with suppress(ExpectedError):  # a size that stays too large is harmless
+            # If this fails, the config keeps a size that is too large, which is harmless.
+            with suppress(ExpectedError):
                 _revert_sizes(path, config, spellings)
         raise
     if smaller:

@@ -1,8 +1,8 @@
-"""The sessions that a node leaves behind when it is saved or turned off.
+"""Waits for the sessions that a node leaves behind when it is saved or turned off.
 
-They stay open until they time out, and keep a restore from running. A session that closes earlier
-may belong to a running node whose network has returned, and which is about to log in again, so a
-grace period follows it. All functions block.
+These sessions stay open until they time out, and keep a restore from running. If a session closes
+before its timeout, the node may be running and about to log in again after a network outage, so the
+wait continues for a grace period. All functions block.
 """
 
 import time
@@ -74,7 +74,7 @@ def wait_for_silent_sessions(
     began_s = time.monotonic()
     silent_s = sessions.silent_s
     while (ping := _poll(state_dir, disks))["initiators"]:
-        # A shorter silence means that a host has responded late, or has logged in.
+        # If the time since the last PDU has decreased, a host has responded late or has logged in.
         is_running = ping["has_responded"] or ping["silent_s"] < silent_s
         if is_running or time.monotonic() > began_s + MAX_WAIT_S:
             return False

@@ -76,8 +76,8 @@ class _SnapshotAction(Action):
         sizes_bytes = self.new_sizes(config, images)
         facts: Json = {"snapshot": self.snapshot, "disks": [*images]}
         if not context.dry_run:
-            # A dry run waits for a busy disk now, so that the wait does not happen while the config
-            # is locked.
+            # Send a dry run first, which waits until the disks are no longer busy. That wait then
+            # does not happen while the config is locked.
             if sizes_bytes:
                 with suppress(OutdatedServer):
                     self._ask(context, config, [*images], dry_run=True)
@@ -327,7 +327,10 @@ class RevertToSnapshot(_SnapshotAction):
     def preview_facts(
         self, context: ActionContext, config: Config, response: SnapshotResponse
     ) -> Json:
-        """Return the `silent_sessions`, so that other front ends can wait for them too."""
+        """Return the disks' unresponsive sessions, and whether a server is running.
+
+        With these facts, a front end can wait for the sessions to time out, as the command does.
+        """
         state_dir = config.server.state_dir
         silent = None
         if self._is_only_in_use(response) and (found := find_silent_sessions(state_dir, response)):

@@ -110,7 +110,8 @@ def require_permitted_directories(
     `paths` are the paths that the change has added.
     """
     permitted = _directories(before, file)
-    # The default directory is always permitted, because it is used once no image is writable.
+    # The default directory is always permitted, because new images go there if the change leaves
+    # the config without a writable image.
     fallback = (file.parent / DEFAULT_DIRECTORY).resolve()
     outside = [
         directory
