@@ -95,7 +95,7 @@ class BackupRequests:
         With a `destination`, a disk sends only its changes if `since` names its last backup there,
         unless it is in `compare`. `dry_run` only describes the disks.
         """
-        # Only the first version of the command omits `yields`, and it expects another format.
+        # Only the oldest `backup` command omits `yields`, and it cannot read this stream format.
         if request.yields is None:
             raise ControlError(
                 "this command is older than the running server; upgrade the pyiscsi-target"
@@ -324,8 +324,8 @@ class _Transfer(StreamingResponse):
                 await run_in_thread(scratch.require_space)
             except Exception as error:
                 self._end(error)
-            # An offline backup gives way to a starting server, because no hosts are served until
-            # then.
+            # If a server wants to start during an offline backup, end the backup, because the
+            # server cannot serve any hosts while the backup runs.
             if yields_in is not None and is_server_waiting(yields_in):
                 self._end("a server is starting")
                 # Abort the connection, because the command may be stuck writing to its destination.

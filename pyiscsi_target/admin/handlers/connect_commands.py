@@ -43,7 +43,7 @@ class _Login:
 
     chap: ChapConfig | None
     discovery: ChapConfig | None
-    digests: list[str]  # "Header" and "Data"
+    digests: list[str]  # the required digests: "Header", "Data" or both
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,8 @@ from ...util.errors import ExpectedError
 from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 
-# How long the catch-up work may take in the pause in which the chain is reopened.
+# How long the disk may stay paused to flush or merge its latest writes, before its chain is
+# reopened.
 PAUSE_S = 0.25
 # The limits of the gap between pauses, when pauses are used to slow initiators down.
 MAX_GAP_S, MIN_GAP_S = 0.2, 0.01
@@ -81,7 +82,8 @@ class LiveDeletion:
                 await in_thread(partial(kept.free_last, deletion.child))
                 await self._merge(kept)
             except BaseException:
-                # If backing out fails, the chain stays intact as it is until it is next reopened.
+                # If backing out fails, the chain is still intact, and stays in its current state
+                # until it is next reopened.
                 with suppress(ExpectedError):
                     await uninterrupted(self._back_out())
                 raise
@@ -114,8 +116,8 @@ class LiveDeletion:
             disk.tracker.take_unmerged()
         merge = Merge(child, deletion.space)
         fixed_space = await disk.fixed_space(deletion.space.reserves if deletion.space else None)
-        # This runs outside the pause, because it may expand a fixed parent, which can mean writing
-        # all of the added space.
+        # Begin the merge while the disk is not paused, because that may expand a fixed parent,
+        # which can mean writing all of the added space.
         await merge.begin()
         deletion.was_intact = False
         await merge.copy_all(self._yielding(merge))
@@ -204,7 +206,8 @@ class LiveDeletion:
                         work.result()
                         yield
                         return
-                await asyncio.sleep(MIN_GAP_S)  # the commands that have waited run now
+                # Let the commands that were held back during the pause run.
+                await asyncio.sleep(MIN_GAP_S)
                 if (await asyncio.wait([work], timeout=None if gap_s == inf else gap_s))[0]:
                     work.result()
                     work, round_s = None, monotonic() - began_s

@@ -83,7 +83,7 @@ def change_disks(
         async with _handled(config, path, request, opens, arguments) as response:
             return answer_in(encode(response))
 
-    # Limit the wait for a busy disk, because the web UI cannot cancel a request.
+    # The web UI sets `needs_server`. It cannot cancel a request, so limit the wait for a busy disk.
     if needs_server:
         arguments["max_wait_s"] = MAX_WAIT_S
     try:

@@ -119,8 +119,8 @@ def _as_requested(
     reloader = replace(
         server, ignored_reservations=request.ignore_reservations, reopen=request.reopen
     )
-    # Leave all disks unchanged. The access change is based on the running config's text, which
-    # lacks the sizes that `disk resize` has changed.
+    # If only `access_keys` are applied, leave all disks unchanged. `config` is then built from the
+    # running config's text, which lacks any sizes that `disk resize` has changed.
     if request.access_keys:
         return reloader.leaving_alone(server.disks.by_name, config)
     return reloader, config
@@ -195,8 +195,8 @@ async def _unread_files(
     """Return the warnings and the errors about files whose current content could not be read."""
     warnings, errors = reload_findings(before, after)
     stale = await run_in_thread(partial(stale_files, after, file))
-    # A stale file is an error for the `reload` command, but only a warning if the reload is a step
-    # of another action.
+    # A file is stale if a container still sees its old content. That is an error for the `reload`
+    # command, but only a warning if the reload is a step of another action.
     if request.reopen is None:
         return warnings, errors + stale
     return warnings + stale, errors

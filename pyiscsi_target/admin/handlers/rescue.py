@@ -93,8 +93,8 @@ class _Request:
         lost_ids = {file.id for files in lost.values() for file in files}
         opened = [disk for disk in self._disks.by_name.values() if disk.store is not None]
         locked = [disk for disk in opened if disk.backend.files.ids & lost_ids]
-        # Rescue the disks whose files were replaced last, because the file that is in the way may
-        # be the moved file of another disk.
+        # If another file has taken the path of a disk's lost file, rescue that disk last. The other
+        # file may belong to a second disk, whose rescue moves it away.
         disks = [disk for disk in locked if disk in lost]
         disks.sort(key=lambda disk: any(file.is_replaced for file in lost[disk]))
         others = {disk.name for disk in locked}.difference(self._request.disks)
@@ -147,7 +147,8 @@ class _Request:
         await self._report(0, 1)  # raises if the command has been cancelled
         lost = await _lost_files(disk)  # search again, now that the disk is locked
         done = self._response.files
-        # In a real run, the rescue of an earlier disk would have put shared files back already.
+        # In a dry run, skip the files that were already previewed for another disk, because a real
+        # run would have put them back by now.
         if self._request.dry_run:
             previewed = {file.path for file in done}
             lost = [file for file in lost if str(file.path) not in previewed]
@@ -183,7 +184,8 @@ class _Request:
     def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
         if file.other_remedy is not None:
             raise ControlError(f"{file}. {file.other_remedy.removesuffix('.')}")
-        # A link now leads to a different file, which may be a backup or a golden image.
+        # If the disk's link now leads to a different file, do not replace that file, because it may
+        # be a backup or a golden image.
         if file.is_replaced and file.is_redirected:
             raise ControlError(
                 f"{file.file.name} now leads to {file.path}, which a rescue would replace; remove"

@@ -80,7 +80,7 @@ class RestoreRequests:
             return None
         reserves, allocated = await measure_reserves(self._disks)
         limited = {device: min(reserve, RESERVE_BYTES) for device, reserve in reserves.items()}
-        # The size is 0 if it is unknown.
+        # A store reports a size of 0 if its size is unknown, so it cannot count as fully allocated.
         is_allocated = disk in allocated and disk.unit.store.size_bytes > 0
         return Room(SpacePlan(disk.path, "the restore", limited), is_allocated)
 
@@ -89,7 +89,8 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
     lost = await run_in_thread(partial(require_known_files, disk))
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
-        # With a lost file, the restored data would not survive a restart.
+        # If one of the disk's open files is no longer at its path, the restored data would not
+        # survive a restart.
         if lost:
             raise ControlError(f'disk "{disk.name}" was not changed: {lost[0]}; see `status`')
     has_lost_parent = bool(lost) and all(file.is_parent for file in lost)
@@ -206,9 +207,10 @@ async def _keep_offline(disk: ServedDisk, reason: str) -> None:
 
 
 class _Transfer(StreamingResponse):
-    """Receives the pieces that have data, and responds with a line of JSON.
+    """Receives the data of a restore, and responds with a line of JSON.
 
-    This class only checks that they would fit, and the disk stays online.
+    This base class only checks that the data would fit, and the disk stays online. The subclass
+    `_Restore` writes the data.
     """
 
     def __init__(

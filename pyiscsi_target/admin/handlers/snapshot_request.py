@@ -66,7 +66,10 @@ class ChangedDisks:
 
 
 changed_disks: ContextVar[ChangedDisks | None] = ContextVar("changed_disks", default=None)
-"""If a command handles a request itself, it sets this to learn what changed before a Ctrl-C."""
+"""Records which disks a request has changed.
+
+A command that runs without a server sets this, so that it can list those disks after a Ctrl-C.
+"""
 
 
 class SnapshotDisks(Protocol):
@@ -100,7 +103,7 @@ class SnapshotDisks(Protocol):
         """Return the reasons why replacing the disks' content needs `force`."""
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
-        """Make a blocking call that leaves the disk's data unchanged. Raises ExpectedError."""
+        """Run `call`, which may block but does not change the disk's data. Raises ExpectedError."""
 
     def paused(
         self, images: Mapping[str, Path], change: SnapshotChange, name: str
@@ -179,7 +182,8 @@ async def _check_before_take(
     if request.job:
         await disks.read(disk, partial(require_schedulable, image, reserves))
     unit = disks.unit(disk)
-    # Only an image that is not served writable can have children, which a snapshot orphans.
+    # A snapshot would make the image's existing children unusable. An image that is served writable
+    # has no children, so it needs no check.
     if unit is None or unit.read_only:
         await disks.read(disk, partial(require_no_orphans, image, index=index))
 
@@ -212,8 +216,9 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
             else:
                 changed.done.append(disk)
 
-        # Take the snapshots of disks with a prepared child concurrently, because they mostly wait
-        # for flushes. Image files without a config have neither such children nor an event loop.
+        # Handle the disks whose new differencing image is already prepared concurrently, because
+        # they mostly wait for flushes. Image files that are given without a config have no prepared
+        # image, and are handled without an event loop.
         if children:
             await uninterrupted(for_each([*children], take_one))
         for disk in images:
@@ -328,7 +333,10 @@ async def _read_reservations(
 def _why_unrecorded(
     reservations: Mapping[str, ReservationRestore], request: SnapshotRequest
 ) -> list[str]:
-    """Return the reason why a restore needs `force` to clear unknown reservations, if it does."""
+    """Return an error message if a restore needs `force` because reservations were not recorded.
+
+    Restoring the reservations from a snapshot that has no record of them would clear them.
+    """
     if request.force or not request.with_reservations:
         return []
     unrecorded = [disk for disk, restore in reservations.items() if restore.recorded is None]

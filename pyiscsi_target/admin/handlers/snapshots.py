@@ -67,7 +67,9 @@ _TIMER_DELAY_S = 2
 PING_WAIT_S = 1.0  # a running host responds within milliseconds
 _PING_POLL_S = 0.01
 _EARLY_FLUSH_FACTOR = 4  # the flush before a pause may take this many times as long as the pause
-_SLOW_FIRST_ATTEMPTS = 2  # a second disk may begin a long command while the first one is awaited
+# How often to try quiescing the slow disks first. One attempt may not be enough, because another
+# disk can begin a long command during the wait for a slow disk.
+_SLOW_FIRST_ATTEMPTS = 2
 
 _EVENTS = {
     "snapshot": "snapshot_taken",
@@ -275,16 +277,17 @@ class _ServedImages:
             try:
                 yield children
             finally:
-                # Report the replaced content last, so that this also fails every write that was
-                # queued during the pause.
+                # Tell the logical units only now that their content was replaced, so that they also
+                # fail every write that was queued during the pause.
                 for disk in self._replaced:
                     units[disk].content_replaced()
 
     @asynccontextmanager
     async def _keeping_space(self, images: Mapping[str, Path]) -> AsyncIterator[None]:
-        """After the block, allocate the fixed images that it has replaced with sparse copies.
+        """After the block, preallocate each fixed image that a restore has left as a sparse copy.
 
-        This waits until all disks are restored, so that one never takes space that the next needs.
+        This waits until all disks are restored, so that preallocating one image never takes space
+        that the next restore needs.
         """
         reserves = await self.reserves()
         spaces = {disk: await self._disks.by_name[disk].fixed_space(reserves) for disk in images}
@@ -323,8 +326,8 @@ class _ServedImages:
                     kept[disk] = await stack.enter_async_context(served.keeping_layers())
                     await in_thread(partial(prepare, disk, served.unit.store))
                 except StorageError as error:
-                    # A restore continues on a full drive, because restoring one disk makes room for
-                    # the next disk's child.
+                    # If the drive is too full to prepare this disk's child, a restore continues
+                    # anyway, because restoring an earlier disk frees space for that child.
                     if change is not RESTORE or error.fault is not StorageFault.OUT_OF_SPACE:
                         raise DiskError(disk, str(error)) from error
             if change is RESTORE and len(children) == len(kept):
@@ -435,7 +438,8 @@ async def _try_slow_first(
             if not pause.has_found_slow_disk:
                 raise
         pause.close()
-        await asyncio.sleep(QUIESCE_S)  # the commands that have waited run now
+        # Let the commands that were held back during the pause run.
+        await asyncio.sleep(QUIESCE_S)
         for disk in served:
             if is_busy_since(disk, began_s):
                 raise _StillBusy(disk.name)
