@@ -70,7 +70,8 @@ def point_in_time_of(
     opens = [name for name in dict.fromkeys(names or persistent) if name in config.disks]
     is_offline = not wait_for_server(state_dir)
     with suppress(NotRunning):
-        # Require a feature that older servers lack, because they send another stream format.
+        # Reject older servers, which send another stream format. They are recognized by their lack
+        # of the `forget_changes` request.
         require_support(state_dir, "forget_changes")
     options |= {"disks": [*names], "yields": is_offline, "bitmaps": True}
     try:

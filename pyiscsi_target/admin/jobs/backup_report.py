@@ -68,7 +68,7 @@ class OneBackupReport(TypedDict):
     written_bytes: int
     verified: str | None
     status: Status
-    """A backup is unreadable if access to it is denied."""
+    """The backup's condition. `unreadable` means that access to it is denied."""
     problems: list[str]
     disks: list[BackupDiskReport]
 
@@ -85,7 +85,10 @@ class KeptReport(TypedDict):
 
 
 class DestinationReport(TypedDict):
-    """A directory of backups, newest first. `running` includes verification."""
+    """A directory of backups, which are listed newest first.
+
+    `running` is true while a backup is being written or verified there.
+    """
 
     folder: str
     format: str | None
@@ -131,7 +134,8 @@ def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) ->
     if disk not in config.disks or disk not in records or not records[disk].began_empty:
         return ""
     orders = Catalog(backups, records).orders(disk, config.disks[disk].path, records[disk])
-    # The copy is of a later disk, which stood in for this one while a drive was not mounted.
+    # Do not warn if the backed-up disk is newer than the current one. It was then only a stand-in
+    # while a drive was not mounted.
     if orders.get(copy.seed) is Order.LATER:
         return ""
     return (

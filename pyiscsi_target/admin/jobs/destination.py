@@ -109,7 +109,8 @@ def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
     """
     if any(map(os.path.isfile, (destination, *destination.parents))):
         return "specify a directory"
-    # On Windows, the error already has the remedy if a service is denied access.
+    # The Windows advice does not cover a service that is denied access, because that error already
+    # includes its remedy.
     if sys.platform == "win32":
         if is_on_share(destination):
             return "check that the share is available, and that this computer's account can use it"

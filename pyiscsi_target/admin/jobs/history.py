@@ -34,7 +34,7 @@ class JobHistory(BaseModel):
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
 
     destination: str
-    """Empty for a snapshot job."""
+    """The directory that a backup job writes to, or empty for a snapshot job."""
     day: str | None
     """The days of a backup job, or the interval of a snapshot job."""
     time: str

@@ -77,7 +77,7 @@ async def run_in_process(run: Run, on_progress: Callable[[ProgressReport], None]
 
 
 class Worker:
-    """A worker process, which one thread runs and another may stop, even before it starts."""
+    """A worker process. One thread runs it, and another may stop it, even before it has started."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -114,7 +114,8 @@ class Worker:
 
     def _run(self, run: Run | ActionRun, on_progress: Callable[[RunProgress], None]) -> RunResult:
         is_job = isinstance(run, Run)
-        # -P: do not import from the current directory. The Windows service runs with -I.
+        # -P keeps the child from importing from the current directory. -I does that too, and is
+        # passed on if the server runs with it, as the Windows service does.
         command = [sys.executable, "-I" if sys.flags.isolated else "-P", "-m", _WORKER]
         try:
             process = subprocess.Popen(
