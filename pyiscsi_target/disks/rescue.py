@@ -171,8 +171,8 @@ class Rescue:
                 )
                 undo.enter_context(_synced_afterwards(path))
                 _set_aside(step, undo)
-                # `give_name` links and then deletes the temporary name. On Windows, that deletion
-                # would make a read-only file writable.
+                # On Windows, rename instead of using `give_name`, which makes a hard link and
+                # deletes the temporary name. That deletion would make a read-only file writable.
                 if sys.platform == "win32":
                     _rename(temporary, path)
                 else:
