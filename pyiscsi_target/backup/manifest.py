@@ -28,7 +28,9 @@ VERIFICATION = "verified.json"
 CONFIG, DISKS, SECRETS, STATE = "config.toml", "config.disks", "config.secrets", "state"
 
 FORMAT = 3  # increase it if older versions would misread a backup
-_WHOLE_FILE_DIGESTS = 2  # the first manifest format, which used the state files' version number
+# The version number of the first manifest format. It is not 1, because manifests then shared their
+# version number with the state files.
+_WHOLE_FILE_DIGESTS = 2
 MAX_MANIFEST_BYTES = 64 << 20
 MAX_RANGES = 1000  # the most byte ranges that are listed for one disk
 

@@ -56,7 +56,7 @@ class PointInTime:
     A piece is valid until the next one is read. Raises PointInTimeLost.
     """
     tracked: Mapping[str, DirtyBitmap]
-    """By disk name, the tracked changes of the disk that is being read, if the server has any."""
+    """The dirty bitmap of the disk that `read` is yielding, keyed by its name, if it has one."""
     changed_bytes: Mapping[str, int]
     """In a dry run, how much of each tracked disk has changed since its last backup here."""
     data_bytes: Mapping[str, int]

@@ -30,8 +30,8 @@ _RAW_DEFAULTS = {"block_size": 512, "physical_block_size": 4096}
 
 # The keys of a disk's identity record that describe its old image file.
 _OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", "restore")
-# The state documents that describe the old server itself, and are not carried over. If it had
-# "place", a restored server would warn that it is a clone.
+# The state documents that describe the old server itself, and are not carried over. With the old
+# "place" document, a restored server would warn that it is a clone.
 LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
 
 
@@ -109,8 +109,8 @@ def _omit_keys(
 def portable_jobs(config: Config, destination: Path) -> dict[str, dict[str, Any]]:
     """Return the settings of the jobs, which a restored server resumes only on request.
 
-    A job that writes to `destination` gets an empty string instead, because that drive may be
-    mounted elsewhere when the backup is restored.
+    If a job writes to `destination`, that path is stored as an empty string, because the drive may
+    be mounted elsewhere when the backup is restored.
     """
     jobs = {name: job.model_dump(mode="json") for name, job in config.jobs.items()}
     for name in config.snapshot_jobs:

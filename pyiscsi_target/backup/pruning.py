@@ -206,7 +206,7 @@ class Pruner:
 
     def _has_intact_changes(self, file: Path, child: Image, progress: Progress) -> bool:
         if self._verified.get(child.path) != file:
-            # None if the removal of the parent's backup was interrupted.
+            # The parent is not in `_images` if the removal of its backup was interrupted.
             parent = self._images.get(file)
             if parent is None or parent.was_modified():
                 return False
@@ -263,7 +263,8 @@ class Pruner:
             sync_directory(path)
             self._remove_files(path, merges)  # on a full drive, this makes room for the VHDX log
             self._merge(merges, space, merging)
-        removed = path.parent / REMOVED  # a partly deleted backup must not look like one
+        # Rename the directory first, so that a partly deleted backup is never taken for a backup.
+        removed = path.parent / REMOVED
         try:
             rename(path, removed, LONG_RETRY_S)
         except OSError as error:

@@ -148,7 +148,8 @@ def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[s
     """Return the portals to use without --portal, or an empty list to keep those of the config."""
     old = config.server.portals
     hosts = dict.fromkeys(portal.host for portal in old if has_address(portal.host))
-    # Keep the original's addresses, so that the copy is not reachable from more networks.
+    # A copied server listens on the original's addresses with a different port, so that it is not
+    # reachable from more networks than the original.
     if as_copy:
         port = _COPY_PORT
         while any(portal.port == port for portal in old):

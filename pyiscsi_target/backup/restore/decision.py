@@ -37,8 +37,8 @@ class Evidence(IntEnum):
 
     # The file belongs to no known disk, and is large enough to be this one.
     SIZE = auto()
-    # The file has the image's name in another directory or with another suffix, has its virtual
-    # disk ID, or is a snapshot of it.
+    # The file resembles the lost image: it has the same name in another directory or with another
+    # suffix, has the same virtual disk ID, or is one of the image's snapshots.
     LIKENESS = auto()
     # The file is at the image's old path, or has its name in a permitted directory.
     PLACE = auto()
@@ -61,7 +61,7 @@ class Doubt(Enum):
     PARTLY_RESTORED = auto()
     # With the doubts below, `--use DISK=image` cannot keep the survivor.
     # The user must name its path.
-    UNKNOWN = auto()  # it may just as well be a disk that was added after the backup
+    UNKNOWN = auto()  # the file could also be the image of a disk added after the backup
     SNAPSHOT = auto()
     NOT_PERMITTED = auto()
     DEVICE = auto()

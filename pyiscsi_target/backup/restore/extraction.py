@@ -109,8 +109,8 @@ def require_space(
     for image in sparse:
         for _, digests in read_records(image.path, image.entry.size_bytes):
             need_bytes += BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES
-    # On a network share, which may have holes that it does not report, this check passes
-    # unless the share is full.
+    # A network share may have holes that it does not report, so the space that the data needs there
+    # is unknown. On a share, this check therefore fails only if the share is full.
     space.require(need_bytes)
     if warning := space.warning(need_bytes + overhead_bytes):
         inform(logging.WARNING, warning)

@@ -144,7 +144,8 @@ class Overwriter(Estimate):
 
     def __init__(self, disk: ServedDisk, store: BackingStore, room: Room | None) -> None:
         super().__init__(store, room)
-        # Deallocate even in the child of a thick disk, because zeroes would fill the child.
+        # If a thick disk has snapshots, its image is a differencing child. Deallocate there too,
+        # because writing zeroes would make the child take the space.
         can_free = disk.unit.thin or store.capabilities.stays_thick
         self._may_deallocate = can_free and disk.config.kind != "fixed"
         self._space = room.plan if room else None
@@ -211,7 +212,10 @@ class Overwriter(Estimate):
             await self._check_space()
 
     async def _check_space(self) -> None:
-        """Check the free space before a change that takes space only if its blocks are shared."""
+        """Check the free space before a change that is not expected to grow the file.
+
+        Such a change can still take space, for example if its blocks are shared with a reflink.
+        """
         if self._space is None:
             return
         if self._floor is None:

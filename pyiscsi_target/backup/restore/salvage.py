@@ -267,7 +267,8 @@ def _chain_of(image: Image) -> Iterator[Path]:
             with suppress(OSError):
                 if directory != own and (directory / name).is_file():
                     other = Backup.load(directory).images.get(image.disk)
-                    # A backup that is being removed has no manifest.
+                    # If `other` is None, the file may still be an ancestor, because a backup that
+                    # is being removed has no manifest.
                     if other is None or other.entry.family == image.entry.family:
                         yield directory / name
 

@@ -37,7 +37,7 @@ def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Im
 
 
 def own_copies(backup: Backup, config: Config, backups: Sequence[Backup]) -> dict[str, list[Image]]:
-    """Return the copies of each disk in the `config` of a backup, but none of a namesake."""
+    """Return the copies of each disk in a backup's `config`, excluding those of namesakes."""
     found = {}
     for disk, settings in config.disks.items():
         if settings.is_backed_up:

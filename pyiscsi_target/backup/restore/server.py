@@ -161,9 +161,10 @@ def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterat
 
 
 def _alternatives(candidate: Candidate, inform: Inform) -> Iterator[str]:
-    """Yield warnings about other copies that the user may prefer to this backup's.
+    """Yield warnings about other copies that the user may prefer to those in the `candidate`.
 
-    There is no config, so only its own destination and those of the old server's jobs are searched.
+    No config lists the destinations yet, so only the candidate's destination and those of the old
+    server's jobs are searched.
     """
     backup = candidate.backup
     destination = backup.path.parent
@@ -193,7 +194,7 @@ class _ImageRestore:
         self._space = space
 
     def best_of(self, candidates: Sequence[Candidate]) -> Restored:
-        """Restore the first candidate that is intact, or else as much as possible of the best."""
+        """Restore the first intact candidate or, if none is, the one with the most intact disks."""
         best = candidates[0]
         if len(candidates) > 1:
             reported: set[tuple[str, ...]] = set()
@@ -201,7 +202,8 @@ class _ImageRestore:
                 if not self._problems(candidate) and self._write(candidate, strict=True):
                     return self._result(candidate, candidates)
                 if (problems := tuple(self._problems(candidate))) not in reported:
-                    # Report identical problems once, as for nightly partial backups.
+                    # Report identical problems only once. For example, every nightly partial backup
+                    # lacks the same disks.
                     reported.add(problems)
                     for problem in problems:
                         text = f"{candidate.backup.path}: skipped, because {problem}"

@@ -92,8 +92,9 @@ class Staging:
         if self._exists():
             with suppress(ExpectedError), self.locked():
                 for image in filter(self._is_redundant, self.never_served(used)):
-                    # Move the file away before removing the note that marks it as newly created.
-                    # Without that note, it would be taken for a surviving image.
+                    # Move the image away before removing the note that marks it as newly created.
+                    # If it stayed in place without that note, a later recovery would take it for a
+                    # survivor.
                     rename(image, doomed := self.unfinished / image.name)
                     take_announcement(doomed, self._state_dir)
                     deleted.append(image)

@@ -40,7 +40,8 @@ class FormerImage:
 
     path: str  # as in the old config; empty if it is unknown
     format: ImageFormat
-    marks: Mapping[str, ImageFormat | None]  # the format that each recorded file was served in
+    # The recorded file marks of the image and its snapshots, each with the format it was served in.
+    marks: Mapping[str, ImageFormat | None]
     record: ImageRecord
     copy: Image | None  # the disk's newest copy in the backups
     seed: str | None
@@ -97,7 +98,10 @@ class FormerImage:
             yield config_directory.joinpath(*relative.parts)
 
     def may_be_at(self, path: Path) -> bool:
-        """Return whether something is at `path`, other than an unrelated device. Blocking."""
+        """Return whether the image may still be at `path`. Blocking.
+
+        Anything at that path counts, except that a device must match the recorded device.
+        """
         if not may_exist(path):
             return False
         if not self.record.device:
@@ -166,8 +170,8 @@ class SurvivingState:
             if not record.was_served:
                 continue
             self._names_by_seed[record.seed] = name
-            # If an identity was generated for an existing image, the image may belong to a lost
-            # disk.
+            # An identity that was generated for an existing image may have replaced a lost one, so
+            # its record does not prove which disk the image belongs to.
             may_replace_lost_identity = record.unconfirmed and not record.created
             if not may_replace_lost_identity:
                 self._names_by_mark[record.last_image.file] = name
@@ -188,7 +192,8 @@ class SurvivingState:
 
     def other_marks(self, seeds: Collection[str | None]) -> frozenset[str]:
         """Return the file marks of the images that are known to belong to none of these `seeds`."""
-        # If the state knows none of the seeds, it was created after the original state was lost.
+        # A state that knows none of the seeds was created after the original state was lost. Its
+        # disks may be the lost ones under new seeds, so trust only `_names_by_mark`.
         if self._names_by_seed.keys().isdisjoint(seeds):
             return _strong_marks(self._names_by_mark)
         others = (record for record in self.records.values() if record.seed not in seeds)
