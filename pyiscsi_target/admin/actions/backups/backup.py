@@ -393,7 +393,8 @@ class BackUp(Action):
         Yields a message for each problem that is newly found.
         """
         job, earlier = plan.job, plan.job.earlier
-        # If a disk fails in this backup, fewer backups expire than planned, but never others.
+        # Assume that the new backup succeeds. If it fails for a disk, only some of the backups in
+        # `old` will expire, and no others.
         old = set(plan.expiring(self.keep))
         with context.progress("verifying") as progress:
             for disk, images in images_by_disk(earlier).items():
@@ -480,7 +481,7 @@ def _with_ways_out(
     with suppress(StorageError):
         backups = backups_in(folder)
     kept = kept_backups(config, context.file, folder, backups)
-    # Remove duplicates: earlier disks with the same name are released by the same command.
+    # Several removed disks with the same name get the same advice, so show it only once.
     texts = [
         *dict.fromkeys(f"{kept_backup['reason']} {kept_backup['remedy']}" for kept_backup in kept)
     ]
@@ -493,7 +494,7 @@ def _with_ways_out(
 
 
 def _ignore(level: int, text: str) -> None:
-    """Discard a message from the pruning before a backup, which the pruning after it repeats."""
+    """Discard a message of the pre-backup pruning, because the post-backup pruning repeats it."""
 
 
 def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | None:

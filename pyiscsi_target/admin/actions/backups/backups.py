@@ -197,7 +197,8 @@ class ForgetDestination(Action):
             changes = (change("removed", f"destination {folder}", details),)
             return Outcome(changes=changes).with_result(folder=str(folder))
         report(config.server.state_dir, folder, forget=True)
-        # A recovered server may have an unfinished backup in a destination that it does not know.
+        # The destination can be unknown here, because a recovered server may forget one just to
+        # remove an unfinished backup from it.
         if folder in known:
             with suppress(NotRunning):
                 ask(config.server.state_dir, "forget_changes", destination=known[folder].id)

@@ -123,7 +123,7 @@ def _still_to_restore(disks: list[str]) -> str:
 
 
 def _next_step(context: ActionContext, without_data: list[str]) -> NextStep:
-    """Return the final advice for the user, which refers to the alerts for the remaining steps."""
+    """Return advice on when to reconnect the initiators, given the disks still `without_data`."""
     if without_data:
         how = context.wording(
             cli=f"To see how, run: {command_line('status', str(context.file))}",

@@ -89,7 +89,7 @@ class IdentityMatch:
         if not self._configured_record.began_empty or self._is_same_disk:
             return None
         backup = self._copy.backup
-        # The other backups in the same destination may reveal a wrong clock.
+        # Include the destination's other backups, because their order may reveal a wrong clock.
         in_destination = all_backups([backup.path.parent], [])
         other_backups = [other for other in in_destination if other.path != backup.path]
         catalog = Catalog([backup, *other_backups], self._records)

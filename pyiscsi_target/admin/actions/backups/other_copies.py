@@ -42,7 +42,8 @@ def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterato
     yield from Catalog(backups, copy.backup.records).alternatives(copy, current)
     known = known_destinations(config)
     forgotten = []
-    # If the state does not know the copy's disk, it has no record of that disk's backups either.
+    # If the state does not know the copy's disk, it has no record of where that disk was backed up,
+    # so also check the destinations of the jobs that the backup has recorded.
     if copy.seed not in seeds_in(current).values():
         forgotten = [folder for folder in job_destinations(copy.backup) if folder in known]
     yield from absent_warnings(absent_from(config, backups, forgotten), copy)

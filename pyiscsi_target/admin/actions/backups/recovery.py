@@ -310,8 +310,8 @@ class Recovery:
             added = self._add(additions)
             for note in plan.notes:
                 context.inform(logging.WARNING, note)
-            # Check the edit first, so that a detached disk does not lose its identity
-            # to a restored disk that then cannot be added.
+            # Storing a restored disk's identity can take it from a detached disk. Check the edit
+            # first, so that this does not happen for a disk that then cannot be added.
             if not context.dry_run:
                 apply_edit(replace(context, dry_run=True), edit, "", named=self._named)
             additions.commit(undo)
@@ -360,7 +360,10 @@ def recreate_state_dir(config: Config, file: Path) -> None:
 
 
 def warn_of_space_limits(context: ActionContext, config: Config, disks: Iterable[str]) -> None:
-    """Warn of restored images that exceed their space limit, as they now hold a parent's data."""
+    """Warn of restored images that exceed their space limit.
+
+    A restored image can be larger than the original, because it includes the data of any parents.
+    """
     restored_disks = {name: config.disks[name] for name in disks}
     restored = config.model_copy(update={"disks": restored_disks})
     for key, why in space_limit_warnings(restored, base_dir_of(context.file)):

@@ -22,7 +22,7 @@ from ..configs import listed
 
 
 def require_readable(folder: Path, directories: Collection[Path]) -> None:
-    """Raise ExpectedError unless the backups in `folder` and the images can be listed."""
+    """Raise ExpectedError unless `folder`'s backups and the image `directories` are readable."""
     needed = [folder] if is_backup(folder) else [folder, *directories]
     denied = [*_unlistable(needed)]
     backups = [] if denied else backups_in(folder)

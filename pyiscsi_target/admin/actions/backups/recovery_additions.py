@@ -56,7 +56,8 @@ class Additions:
     # this.
     left_out: dict[KeyPath, object]
     _staged: Mapping[str, StagedCopy]
-    # Unused images of a killed recovery, which a real run would have deleted by now.
+    # The unused images that a killed recovery has left. A dry run treats them as absent, because a
+    # real run would have deleted them by now.
     _leftovers: Collection[Path]
     _moves: dict[Path, Path] = field(default_factory=dict)  # the temporary file of each new image
     # The state to store for each disk, by its new name (see `set_state`).

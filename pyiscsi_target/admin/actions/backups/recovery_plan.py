@@ -2,7 +2,7 @@
 
 The candidates are the copies of one disk, newest first (`backup.restore.selection`). A copy counts
 as intact until reading it shows otherwise, and then the plan is made again. That holds even if an
-earlier verification has recorded damage, because reading may recover the data. The first row that
+earlier verification has recorded damage, because reading may salvage the data. The first row that
 applies decides:
 
     situation                                             the copy that is used
@@ -84,7 +84,7 @@ def _first_intact(
 ) -> Image | None:
     """Return the first copy that may be intact.
 
-    The command line tries even a copy with recorded damage, because reading may recover all of its
+    The command line tries even a copy with recorded damage, because reading may salvage all of its
     data. The web UI previews without reading, and must then restore what it has previewed, so it
     prefers copies without recorded damage.
     """

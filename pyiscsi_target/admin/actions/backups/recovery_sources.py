@@ -52,7 +52,8 @@ class Choices:
     copies: str | None
     use: Mapping[str, Use | Path]  # the source that --use has chosen for each disk
     directories: Mapping[str, Path]  # the directory that was chosen for each disk
-    permitted: Sequence[Path]  # the directories that were named for all disks
+    # The directories that --directory has named without a disk. Any disk's image may be in them.
+    permitted: Sequence[Path]
     damaged: bool
 
     @property

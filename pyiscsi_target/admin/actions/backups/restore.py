@@ -113,8 +113,8 @@ class RestoreDisk(Action):
         if self.force and folder == Path(self.folder):
             chosen = Backup.load(folder).images.get(self.disk)
             if chosen is not None and self._overwrites_with_earlier_disk(config, chosen):
-                # In the web UI, "Continue anyway" only accepts that hosts are connected. `force`
-                # would also keep the disk from getting its former WWN back.
+                # The web UI's "Continue anyway" sets `force`, but only means that connected hosts
+                # are acceptable. `force` would also keep the disk from regaining its former WWN.
                 changes |= {"force": False, "connected": True}
         return self.model_copy(update=changes)
 

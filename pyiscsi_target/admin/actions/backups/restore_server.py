@@ -309,7 +309,7 @@ def _is_private(file: Path, config: Path) -> bool:
     """Return whether this is a regular file that only the owner of the config can access."""
     status = file.lstat()
     is_private = status.st_uid == config.stat().st_uid and not status.st_mode & 0o077
-    # On Windows, the directory of the secrets is private instead.
+    # On Windows, any regular file will do, because the secrets' directory is private.
     return stat.S_ISREG(status.st_mode) and (is_private or sys.platform == "win32")
 
 

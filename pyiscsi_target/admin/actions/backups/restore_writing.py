@@ -1,6 +1,6 @@
 """The three ways in which a verified copy is written to a disk of the config.
 
-Each is one function, whose numbered comments say what a crash after that step leaves behind.
+Each is one function, whose "After step N" comments say what a crash at that point leaves behind.
 Hosts never see a mixture of old and new data, and the restore can always be repeated, after a
 reload if the path was edited. The next image that is created in a directory removes its leftover
 temporary files. All functions block, and raise ExpectedError.
@@ -72,7 +72,7 @@ class RestoredDisk:
 
     @property
     def file(self) -> Path:
-        """The path of the disk's image file, which `Way.RECREATE` and `Way.REPLACE` can rely on."""
+        """The path of the disk's image file. A disk that is recreated or replaced has one."""
         file = image_path(self.config.disks[self.name].path, base_dir_of(self.context.file))
         assert file is not None
         return file
@@ -143,24 +143,25 @@ def write(
 def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int) -> None:
     # Ignore an unusable state directory, because no server could start with it either.
     with suppress(StateError):
-        # The marker of step 2 is stored in the state directory.
+        # The state directory will hold the marker that keeps the disk offline during the restore.
         recreate_state_dir(disk.config, disk.context.file)
     with disk.context.progress("restoring") as progress, ExitStack() as stack:
-        # 1. The config has the new size. The disk has its old data, and expands at the next start.
-        # The data is sent after this block, so that a failed transfer does not revert the size.
+        # After step 1, the config has the new size, but the disk has its old data and expands only
+        # at the server's next start. The data is sent after this block, so that a failed transfer
+        # does not revert the size.
         with disk.expanding(size_bytes):
             # This is the last chance to cancel while the disk is unchanged.
             progress(0, content.image.data_bytes)
-            # 2. A durable marker keeps the disk offline, even after a restart.
+            # After step 2, a durable marker keeps the disk offline, even across a restart.
             _, incoming = stack.enter_context(disk.transfer(plan.copy))
         try:
-            # 3. The server has flushed the data, and only then removed the marker. The disk is
-            #    online with the new data and its old identity.
+            # After step 3, the server has flushed the data, and only then removed the restore's
+            # marker. The disk is online with the new data and its old identity.
             send_copy(incoming, content, progress)
         except ExpectedError as error:
             message = f'disk "{disk.name}" stays offline until it is restored again: {error}'
             raise ControlError(message) from error
-    # 4. The disk has the copy's identity too.
+    # After step 4, the disk has the copy's identity as well as its data.
     if plan.adoption is not None:
         _adopt_identity(disk, plan)
 
@@ -171,26 +172,26 @@ def _recreate(
     context, config, file = disk.context, disk.config, disk.file
     state_dir = config.server.state_dir
     make_directories_for(file.parent, state_dir)
-    # 1. The data is in a temporary file. The image is missing.
+    # After step 1, the data is in a temporary file, and the disk's image is still missing.
     with (
         ExitStack() as expanded,
         standalone_image(context, config, disk.name, content, file, size_bytes),
     ):
-        # 2. The image is still missing, but the identity and the config are ready for it, because
-        #    the server may open it at any moment once it appears.
+        # After step 2, the identity and the config are ready for the image, which is still missing.
+        # They come first because the server may open the image as soon as it appears.
         if plan.adoption is not None:
             _adopt_identity(disk, plan)
         remove_parent(context, config, disk.name, plan.copy)
         expanded.enter_context(disk.expanding(size_bytes))
-        # 3. As the block ends, the image appears, complete and durable. The marker of an earlier,
-        #    interrupted overwrite would still keep it offline.
+        # After step 3, which is the end of this block, the image exists, complete and durable. The
+        # marker of an earlier, interrupted overwrite would still keep the disk offline.
     # Tell the server that we created this image. Otherwise, it would count as an attached one.
     announce_new_image(file, state_dir)
-    # 4. The next start serves the image.
+    # After step 4, no marker keeps the disk offline, so the server's next start serves the image.
     delete_marker(state_dir, disk.name)
     warn_of_space_limits(context, config, [disk.name])
-    # 5. A running server serves the image too. It must reopen the disk if it had the deleted file
-    #    open, or expected a differencing image or another path.
+    # After step 5, a running server serves the image too. It must reopen the disk if it had the
+    # deleted file open, or expected a differencing image or another path.
     was_child = config.disks[disk.name].differencing_of is not None
     if is_open or was_child or disk.is_served_from_elsewhere():
         _reopen(disk, force=is_open)
@@ -203,28 +204,29 @@ def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes
     context, config = disk.context, disk.config
     new_file = disk.file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
     try:
-        # 1. The data is in a temporary file. The disk is unchanged.
+        # After step 1, the data is in a temporary file, and the disk is unchanged.
         with standalone_image(context, config, disk.name, content, new_file, size_bytes):
             if harmful := disk.examine(plan.copy, file_is_missing=True).harmful:
                 raise ControlError(harmful)  # an initiator has connected meanwhile
-            # 2. If the disk was never served, it now has the copy's identity. It still cannot open.
+            # After step 2, a disk that was never served has the copy's identity, but still cannot
+            # be opened.
             if plan.adoption is Adoption.NEVER_SERVED:
                 _adopt_identity(disk, plan)
-            # 3. The config names no parent, which is valid for both the old and the new image. The
-            #    old image is still in place.
+            # After step 3, the config names no parent, which is valid for both the old and the new
+            # image. The old image is still in place.
             remove_parent(context, config, disk.name, plan.copy)
-        # 4. The config has the new size. Then the server has replaced the image atomically and
-        #    durably, and removed any marker. The disk is online with the new data.
+        # Step 4 writes the new size to the config. The server then replaces the image atomically
+        # and durably, and removes any restore marker. The disk is then online with the new data.
         with disk.expanding(size_bytes):
             request = disk.request(plan.copy, new_image=new_file.name)
             context.ask(config, "restore_disk", opens=[disk.name], **request)
     finally:
         discard(new_file)
-    # 5. If the disk was created empty, it has the copy's identity as well as its data.
+    # After step 5, a disk that was created empty has the copy's identity as well as its data.
     if plan.adoption is Adoption.BEGAN_EMPTY:
         _adopt_identity(disk, plan)
     warn_of_space_limits(context, config, [disk.name])
-    # 6. A running server has read the config of step 3, as the next start would.
+    # After step 6, a running server knows that the disk has no parent, as it would after a restart.
     if config.disks[disk.name].differencing_of is not None:
         _reopen(disk, force=False)
 

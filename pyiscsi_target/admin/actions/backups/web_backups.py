@@ -30,7 +30,8 @@ def is_permitted(config: Config, destination: Path) -> bool:
     return (
         root is not None
         and path.parent == _normalized(root)
-        # Backups start with a digit and lock files with a dot, so neither is permitted.
+        # Require a letter, because the names of backups start with a digit, and those of lock files
+        # with a dot.
         and path.name[0].isalpha()
         and not is_link(path)
         and not is_backup(path)
