@@ -42,7 +42,8 @@ Range = tuple[int, int]
 # A batch's extents are written concurrently, so that they share the parent's syncs.
 _BATCH_EXTENTS = 128
 _BATCH_BYTES = 4 << 20
-# Holes are limited too, because a parent that cannot have holes may have to write zeroes.
+# The holes in a batch are limited too, because a parent that cannot have holes may have to write
+# zeroes for them.
 _BATCH_HOLE_BYTES = 256 << 20
 _FLUSH_BYTES = 16 << 20  # flush this often, or the dirty data would delay other files' syncs
 _SCAN_BYTES = 64 << 20  # how much of a file one call searches for holes

@@ -75,8 +75,8 @@ def copy_open_file(
         if format_of(name) is ImageFormat.RAW:  # Hyper-V rejects sparse VHD and VHDX files
             make_sparse(fd)
         has_fitted = _reserve(fd, status.st_size, _ranges_to_reserve(source), space, later_bytes)
-        # Readahead can make reserved ranges look like data. Skip zeroes if those ranges did not fit
-        # in the copy, or if the source's holes are not reported reliably.
+        # Readahead can make the source's preallocated ranges look like data. So do not write zeroes
+        # if the copy could not be preallocated, or if the source does not report holes reliably.
         skips_zeroes = not (has_fitted and reports_holes_reliably(source.fd))
         is_reserved = space_used(target, os.fstat(fd)) >= source_bytes
         _copy_data(source, fd, None if is_reserved else space, copying, skips_zeroes=skips_zeroes)

@@ -67,7 +67,8 @@ class PreparedChild:
     def link(self, size_bytes: int | None) -> bool:
         """Record the closed parent's identity in the child.
 
-        Returns False if this child no longer fits, so that the caller must create another.
+        Returns False if the disk's size has changed, the child's file was replaced, or the child
+        does not find its parent. The caller must then create another child.
         """
         if size_bytes != self.size_bytes or identity(self._path) != self._id:
             return False

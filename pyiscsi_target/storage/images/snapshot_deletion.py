@@ -217,7 +217,8 @@ def plan_deletion(image: Path, name: str, reserves: Reserves | None = None) -> D
 
 def _explain_branches(image: Path, name: str) -> str:
     parents = snapshot_parents(image, list_snapshots(image))
-    branches: dict[str, list[str]] = {}  # the snapshots on each branch, by its first one
+    # The snapshots on each branch that starts at `name`, keyed by the branch's first snapshot.
+    branches: dict[str, list[str]] = {}
     for snapshot in parents:
         if name in (line := line_of(parents, snapshot))[1:]:
             branches.setdefault(line[line.index(name) - 1], []).append(snapshot)
@@ -299,7 +300,7 @@ def _writable(child: Path, mark: Path | None) -> Iterator[None]:
     """
     status = child.stat()
     mode, time_ns = stat.S_IMODE(status.st_mode), status.st_mtime_ns
-    # Ignore errors in saving them, because a full drive must not prevent the deletion.
+    # Ignore errors in saving the mode and the time: a full drive must not prevent the deletion.
     if mark is not None:
         with suppress(OSError), open(mark, "r+b", buffering=0, opener=files.open_file) as file:
             with suppress(ValueError):

@@ -58,7 +58,7 @@ def needs_mark(path: Path) -> bool:
     """
     try:
         status = path.lstat()
-        # Symbolic links count as writable, so they are skipped too.
+        # Skip writable files. That includes symbolic links, whose own mode is writable.
         if not hasattr(os, "getxattr") or status.st_mode & stat.S_IWUSR:
             return False
         return os.getxattr(path, _ATTRIBUTE) != _stamp(path, status)
@@ -89,9 +89,10 @@ class Label(NamedTuple):
     # For a snapshot that its job must keep, the job's name is stored here instead of in `job`, so
     # that even an earlier release does not delete it.
     exempt_from: str = ""
-    # When restores made a raw disk leave or rejoin this snapshot's branch (see `snapshot_tree`).
+    # The times at which a restore made a raw disk stop descending from this snapshot, or descend
+    # from it again (see `snapshot_tree`).
     switches_s: tuple[float, ...] = ()
-    # Unvalidated JSON, which `disks.reservations.decode_record` decodes.
+    # The disk's reservations, as unvalidated JSON for `disks.reservations.decode_record`.
     reservations: object = None
     # When the snapshot was taken. Earlier releases used only the file's modification time, which
     # copying the file loses.

@@ -63,8 +63,8 @@ def record_restore(image: Path, name: str) -> None:
         line = line_of(snapshot_parents(image, snapshots), name)
         for snapshot in snapshots:
             if (snapshot.name in line) != _leads_to(snapshot, inf):
-                # Round each switch down to the time of the preceding snapshot. Two switches with no
-                # snapshot between them then cancel out.
+                # Add the current time to `switches_s`, and round each time down to that of the
+                # preceding snapshot. Two restores with no snapshot between them then cancel out.
                 switches_s: set[float] = set()
                 for time_s in (*snapshot.label.switches_s, inf):
                     before_s = (other.taken_s for other in snapshots if other.taken_s <= time_s)

@@ -100,7 +100,8 @@ async def _in_vhdx(file: ImageFile, padded: ImageFile) -> Truncation | None:
     if log is not None and log.head.flushed_file_offset > size:
         found.file_bytes = max(found.file_bytes, log.head.flushed_file_offset)
         return found
-    # Ignore growth that was never flushed, because any power failure can lose that.
+    # The file is not truncated if it lacks only growth that was never flushed, because any power
+    # failure can lose that.
     return found if found.file_bytes > max(size, log.head.last_file_offset if log else 0) else None
 
 
