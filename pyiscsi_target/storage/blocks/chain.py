@@ -195,8 +195,8 @@ def _first_denial(candidates: Sequence[Path]) -> str | None:
     """
     for candidate in candidates:
         try:
-            # Use `readlink`, because in a command run by root, `stat` can hide that access is
-            # denied.
+            # Use `readlink` instead of `stat`. When root runs a command as the service's user, a
+            # denied `stat` can be reported as a missing file (see `privileges.file_calls`).
             os.readlink(candidate)
         except PermissionError as error:
             return f"{candidate}: {reason(error)}"

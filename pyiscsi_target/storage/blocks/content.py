@@ -9,7 +9,7 @@ from .buffers import first_nonzero
 
 CHUNK_BYTES = 1 << 20
 _EXTENTS = 1024  # the most extents to request in one query
-# `ExtentCursor` requests fewer, because its caller may skip most of them.
+# `ExtentCursor` requests fewer extents, because its caller may skip most of them.
 _CURSOR_EXTENTS = 16
 
 

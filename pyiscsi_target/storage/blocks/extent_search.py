@@ -24,7 +24,8 @@ from ...util.rounding import round_up
 from ..base import QUICK_EXTENTS, BackingStore, Extent, Provisioning, append, end_of
 from .layout import Layer, Piece, Source
 
-# A batch's budget limits both the blocks that each layer examines, and the holes in its file.
+# The largest budget of one batch of the search. The budget limits how many blocks each layer
+# examines, and how many holes it lists in its file.
 _BUDGET_MAX = 1024
 _BLOCK_COST = 4  # the budget used by an unfragmented block, or a run of unallocated blocks
 _FRAGMENTED_BYTES_PER_COST = 64 << 10
@@ -49,7 +50,7 @@ _Pieces = list[tuple[int, Piece]]  # consecutive, each with its offset in the di
 class _Budget(NamedTuple):
     """What each layer may examine in one batch."""
 
-    size: int  # limits the blocks examined, and the holes in the layer's file
+    size: int  # limits how many blocks are examined, and how many holes are listed in the file
     pieces: int
     skips_fragments: bool  # whether pieces shorter than `_FRAGMENT_BYTES` count as data
 
@@ -100,7 +101,7 @@ def _count_layers(store: BackingStore | None) -> int:
 
 
 async def _search(layer: Layer, start: int, end: int, budget: _Budget) -> _Batch:
-    """Search one batch in a layer and its parents."""
+    """Find the holes of a layer and its parents from `start`, as far as the budget allows."""
     pieces, examined = await _first_pieces(layer, start, end, budget)
     last_offset, last_piece = pieces[-1]
     end = last_offset + last_piece.length_bytes

@@ -133,5 +133,5 @@ class _Read:
 
 
 def _cache_misses(file: ImageFile, reads: list[FileRead]) -> list[FileRead]:
-    """Make the reads that cannot block, and return the others."""
+    """Complete those `reads` that need not block, and return the remaining ones."""
     return [read for read in reads if not file.read_now(*read)]

@@ -189,7 +189,8 @@ class BlockImage(BlockReader):
                 file_offset = await self._write_first(block, start, end, data, durable=durable)
                 if not file_offset:
                     return durable
-            # If the metadata is not durable yet, the caller's flush will cover the data too.
+            # A durable write needs durable metadata too. If that is not durable yet, write normally
+            # and return False, because the caller's flush then covers both.
             durable = durable and self._metadata_is_durable(*extent)
             if durable or not self._file_write_now(file_offset + start, data):
                 await self.file.write(file_offset + start, data, durable=durable)
@@ -306,7 +307,8 @@ class BlockImage(BlockReader):
             await erase(self.file, file_offset, length_bytes)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        # Zero the range first, or the parent's data would be copied only to be zeroed.
+        # In a child, zero the range first. Otherwise, allocating it would copy the parent's data
+        # only for that data to be zeroed.
         if self.parent is not None:
             await self._zero(offset_bytes, length_bytes, keep=True)
         await self._require_writing()

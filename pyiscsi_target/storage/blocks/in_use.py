@@ -38,7 +38,7 @@ class BlocksInUse:
     async def wait(self, blocks: Iterable[int]) -> None:
         """Wait for every request that uses these blocks now.
 
-        Later requests are not waited for, because an UNMAP of a busy block would never finish.
+        Later requests are not waited for. Otherwise, an UNMAP of a busy block would never finish.
         """
         begun = {block: frozenset(self._users.get(block, ())) for block in blocks}
         await self._drain()

@@ -18,7 +18,8 @@ from .layout import Layer
 _WINDOW_SHIFT = 21
 _WINDOW_BYTES = 1 << _WINDOW_SHIFT
 _MEMORY_BYTES_MAX = 16 << 20
-_ENTRY_BYTES = 160  # the approximate overhead of a window, and of each of its layers
+# The approximate memory that the map needs for each window, and for each layer that a window lists.
+_ENTRY_BYTES = 160
 
 Owner = BackingStore | None
 """The layer that holds a range, or None if the range is beyond the end of a layer and so zero."""
@@ -41,7 +42,7 @@ class OwnerMap:
     def next_run_now(self, offset_bytes: int, length_bytes: int) -> tuple[Owner, int]:
         """Return the layer that holds the start of the range, and for how many bytes it does.
 
-        If that number is 0, the owner is not known until the layers have loaded the window.
+        If that number is 0, the owner is unknown until the layers have loaded their metadata.
         """
         if (only := self._only) is not None and offset_bytes + length_bytes <= only.size_bytes:
             return only, length_bytes

@@ -115,8 +115,8 @@ class BlockReader(Layer):
     def file_offset_of(self, offset_bytes: int) -> int:
         block, start = offset_bytes >> self._shift, offset_bytes & self._mask
         pieces = self._pieces(block, start, start + self.capabilities.logical_block_bytes)
-        # The metadata is unavailable only after a failed flush, when the page cache may have
-        # dropped the sector.
+        # `own_sectors` has just used this metadata, so it can be unavailable only after a failed
+        # flush. The page cache may then have dropped the sector.
         if pieces is None:
             raise FlushFailed(StorageFault.MEDIUM, f"{self.file.name}: a flush has failed")
         return pieces[0].at_bytes
