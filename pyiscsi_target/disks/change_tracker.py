@@ -54,18 +54,19 @@ class ChangeTracker:
 
     def __init__(self, unit: LogicalUnit, state_dir: Path) -> None:
         self.is_restoring = False  # a backup is being restored into the disk
-        self.has_local_writer = False  # see `report_local_writer`
+        self.has_local_writer = False  # a program on this machine writes to the image too
         self._loop: asyncio.AbstractEventLoop | None = None  # None until the disk is first opened
         self._unit = unit
         self._file = state_dir / f"{unit.name}.changes"
         self._bitmaps: Bitmaps = {}  # these lack the changes that are still in `_filter`
         self._filter: TrackingStore | None = None  # records new changes until `_collect`
-        self._unmerged: DirtyBitmap | None = None  # see `take_unmerged`
+        self._unmerged: DirtyBitmap | None = None  # changes during a snapshot's deletion
         self._copy: CopyBeforeWrite | None = None
         self._is_suspended = False
         self._opened: os.stat_result | None = None  # identifies the image, if it has no locked_fd
         self._parents: dict[str, Fingerprint] = {}  # as they were when the disk was opened
-        self._at_open: tuple[int, tuple[int, int] | None] = 0, None  # see `_check_unmodified`
+        # The unit's command count and the image's `_modification_of` when the disk was opened
+        self._at_open: tuple[int, tuple[int, int] | None] = 0, None
 
     @property
     def is_being_copied(self) -> bool:

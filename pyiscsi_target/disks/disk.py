@@ -83,10 +83,10 @@ class ServedDisk:
         self.hangs = False  # a command has been outstanding for too long
         self.free_space = FreeSpace(unit)
         self._refused_bytes = 0  # a size to which the disk could not be expanded
-        self._accepted_bytes: int | None = None  # see `OpenOptions`
+        self._accepted_bytes: int | None = None  # a truncated size that may be served
         self._is_exchanging = False
         self._is_rolling_back = False
-        self._layers: KeptLayers | None = None  # see `keeping_layers`
+        self._layers: KeptLayers | None = None  # parents that stay open while it is reopened
         self._opening: asyncio.Task[None] | None = None
         self._began_s = 0.0  # when `_opening` was started
         self._tried = asyncio.Event()  # set after the first attempt to open the disk

@@ -50,7 +50,7 @@ OPEN_NEXT_S = 1.0  # if a disk takes longer than this to open, start on the next
 # a takeover, initiators have no other path to any disk.
 CEPH_TIMEOUT_S = 5.0
 PROBE_TIMEOUT_S = 2.0  # for probing all disks
-BATCH_S = 1.0  # see `changing_together`
+BATCH_S = 1.0  # how long `changing_together` defers saving records
 BATCH_PER_DISK_S = 0.05  # added to BATCH_S for each disk, because larger saves take longer
 SLOW_END_S = 2.0  # at shutdown, the disks that are still open after this time are logged
 REMINDER_S = 60.0  # between repetitions of that message
@@ -75,9 +75,9 @@ class ServedDisks:
         self.lost_writers: set[str] = set()
         self.locks = OperationLocks()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
-        self._is_probe_deferred = False  # see `changing_together`
+        self._is_probe_deferred = False  # a probe is due when the current batch ends
         self._background: set[asyncio.Task[None]] = set()
-        self._noticing: asyncio.Task[None] | None = None  # see `notice_lost_files`
+        self._noticing: asyncio.Task[None] | None = None  # the latest search for lost files
         self._notice_by_s = 0.0  # when callers stop waiting for `_noticing`
         self._base_dir = base_dir
         self._backup_with = backup_with
@@ -203,7 +203,7 @@ class ServedDisks:
         return load_records(self._state)
 
     def roll_back_records(self, before: Records, names: Collection[str]) -> set[str]:
-        """See `identity.rollback.roll_back_records`."""
+        """Revert these disks' records, and return those that stay (see `identity.rollback`)."""
         return roll_back_records(self._state, before, names)
 
     def not_ready(self) -> dict[str, str]:

@@ -77,7 +77,7 @@ class DirtyBitmap:
             self.add(block, mask)
 
     def add(self, block: int, mask: int) -> None:
-        """Add chunks of a block."""
+        """Mark those chunks of a block as dirty whose bits are set in `mask`."""
         self.pages[block // PAGE_BLOCKS][block % PAGE_BLOCKS] |= mask
 
     def mask(self, block: int) -> int:

@@ -182,8 +182,9 @@ class SettingInfo(TypedDict):
     text: str
     """The setting's value, formatted for display."""
     default: list[str]
+    """The default value, as `--set` takes it."""
     default_text: str
-    """The default value, formatted like `text`. `default` has it in the form of `values`."""
+    """The default value, formatted for display."""
     is_default: bool
     is_list: bool
     choices: list[str]

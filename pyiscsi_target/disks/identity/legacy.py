@@ -21,7 +21,7 @@ class LegacySettings:
     # Directories in which parents are allowed, besides the configured ones. None allows any
     # directory, until `legacy_keys` has recorded those that are in use.
     parent_folders: tuple[Path, ...] | None = ()
-    served_bytes: int | None = None  # see `storage.vhd.sizes`
+    served_bytes: int | None = None  # a VHD's size when last served (`storage.vhd.sizes`)
 
 
 def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
@@ -31,8 +31,8 @@ def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
     is_anywhere = record.is_from_first_version and not record.parent_folders
     served_bytes = record.served_bytes
     # Old versions sized a VHD by its geometry, and recorded neither an image nor `served_bytes`.
-    # The value 0 stands for that case. Later versions record both for a VHD with an ambiguous size,
-    # so if only the image is recorded, such a VHD was not the file served.
+    # The value 0 stands for that case. Later versions record `served_bytes` whenever they serve a
+    # VHD with an ambiguous size, so a record with only an image inherits no size.
     if served_bytes is None and record.image is None:
         served_bytes = 0
     folders = None if is_anywhere else tuple(map(Path, record.parent_folders))

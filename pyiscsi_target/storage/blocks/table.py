@@ -53,7 +53,7 @@ class BlockTable:
         self._touched[block >> self._group_shift] = 1
 
     def load(self, block: int, value: int) -> None:
-        """Store a value that was read from the file, without changing what `filler_run` returns."""
+        """Store a value that was read from the file, without marking its group as touched."""
         touched = self._touched[block >> self._group_shift]
         self[block] = value
         self._touched[block >> self._group_shift] = touched

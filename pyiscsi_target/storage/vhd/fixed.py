@@ -135,8 +135,8 @@ class FixedVhd(RawStore):
         """Move the footer to the new end of the disk.
 
         When expanding, the old footer, with the old size, is first written at the new end. The new
-        size is written once the added range is zeroed. A write beyond the end extends the file only
-        together with its data, so no other footer is needed meanwhile.
+        size is written once the added range is zeroed. That first write extends the file only
+        together with its data, so the file ends with a valid footer at every moment.
         """
         old_end, new_offset = self._footer_offset + FOOTER_BYTES, footer.current_size
         if new_offset > self._footer_offset:

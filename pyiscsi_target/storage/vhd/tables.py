@@ -60,7 +60,7 @@ class Tables:
         self._bitmaps: OrderedDict[int, bytearray] = OrderedDict()
         self._bitmaps_max = max(8, _BITMAP_MEMORY_BYTES // self.bitmap_bytes)
         end = layout.footer_offset or 0
-        self._gaps: list[int] | None = None  # see `find_free_slots`
+        self._gaps: list[int] | None = None  # the cached result of `find_free_slots`
         # The BAT entry of the last block in the file, or None if it must be searched for.
         self._last_entry: int | None = None
         if known is not None and (known.disk_bytes, known.footer) == (

@@ -97,7 +97,7 @@ class Tables:
         self.space: Space = Space(file, used, punches=punches)
         self.log = LogWriter(file, headers)
         self.pending = PendingMarks()
-        self.has_lost_writes = False  # see `journal.recovery`
+        self.has_lost_writes = False  # replaying the journal found writes to be lost
         self._bat_sectors: dict[int, bytes] = {}
 
     def _is_unchanged_since(self, known: "Tables") -> bool:

@@ -1,4 +1,8 @@
-"""Checks the backup destinations for denied access, and for a usual drive that has returned."""
+"""Checks the backup destinations in the background.
+
+It finds destinations to which access is denied. If a destination's drive was swapped for another,
+it also notices when the previous drive is back.
+"""
 
 import asyncio
 import os

@@ -38,9 +38,10 @@ class SequentialWrites:
         self._run_start = self._run_end = 0
 
     def prepare(self, write: Operation, on_prepared: Callable[[], None]) -> bool:
-        """Start evicting and filling the range ahead of `write`, or return False if not worthwhile.
+        """Start preparing the range ahead of `write`, or return False if that is not worthwhile.
 
-        The write must be in `exclusion.direct`. If this returns True, the write must not be
+        The range is evicted from the page cache, and its holes are filled. The caller must have
+        registered the write in `exclusion.direct`. If this returns True, the write must not be
         submitted until `on_prepared` is called.
         """
         start_bytes = write.offset_bytes

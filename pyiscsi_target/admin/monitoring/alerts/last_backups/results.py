@@ -28,7 +28,7 @@ class Results:
     mismatch: str | None = None  # changes that the last backup found, and tracking had missed
     running: bool = False  # a backup has begun and has not reported a result
     mount_point: str | None = None  # of the last backup that was written
-    id: str | None = None  # see `Manifest.destination`
+    id: str | None = None  # the destination's ID, as in `Manifest.destination`
     # The IDs of the expected drives: the first one, and those that the user has accepted since.
     expected_ids: list[str] = field(default_factory=list)
     # Whether the last two backups each found a different, unexpected destination ID, as when a
