@@ -86,6 +86,17 @@ def test_a_restored_server_has_the_same_config_and_identities(lab):
     assert "# The quorum\n[disks.a]" in (lab.into / "config.toml").read_text()
 
 
+def test_restore_warns_of_a_program_an_absent_destination_and_a_surviving_image(lab, tmp_path):
+    absent = tmp_path / "usb"
+    text = CONFIG.replace("[server]\n", '[server]\non_problem = ["/bin/page-me"]\n')
+    lab.config.write_text(f'{text}[backup_jobs.weekly]\ndestination = "{absent}"\n', encoding="utf-8")
+    lab.back_up()
+    output = run("restore", lab.destination, lab.directory, "--force", "--dry-run")
+    assert "/bin/page-me" in output
+    assert f"{absent} has no backups now" in output
+    assert f'{lab.directory / "b.img"} may have newer data of disk "b"' in output
+
+
 def test_a_copy_has_new_identities_and_stays_on_loopback(lab):
     lab.back_up()
     assert lab.restored("--as-copy") == lab.disks
