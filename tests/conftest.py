@@ -28,12 +28,6 @@ from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
-from tests.support.collection import (
-    QUICK_TIER,
-    OnlyQuickTests,
-    SharedCompilation,
-    require_none_hidden,
-)
 from tests.support.frontends.advice import checking_advice
 from tests.support.surroundings.fixed_machine import fix_machine
 from tests.support.system.capabilities import CANNOT, HOLES
@@ -43,6 +37,7 @@ from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
 from tests.support.system.temporary_space import allocated_bytes, unmount_all
 from tests.support.system.tuning import tune_process
 
+QUICK_TIER = "not slow and not hosts"
 # With eight processes, the most that `make test` starts, the files of a run stay below 2 GB.
 QUICK_TEST_SPACE_BYTES = 200 << 20
 _IS_DEFAULT_TIER = pytest.StashKey[bool]()
@@ -78,12 +73,6 @@ def pytest_configure(config):
     if _has_no_selection(config):
         config.option.markexpr = QUICK_TIER
         config.stash[_IS_DEFAULT_TIER] = True
-    # pytest would report a slow test that is named as missing, instead of deselecting it.
-    names_tests = any("::" in argument for argument in config.args)
-    if config.option.markexpr == QUICK_TIER and not names_tests:
-        config.pluginmanager.register(OnlyQuickTests())
-    if hasattr(config, "workerinput"):
-        config.pluginmanager.register(SharedCompilation(config.workerinput["workerid"]))
     tune_process()
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -244,13 +233,9 @@ def _is_external(item):
     return bool(fixtures) or is_marked or item.nodeid.startswith("tests/kernel/")
 
 
-def _is_quick(item):
-    return not any(mark.name in ("slow", "hosts") for mark in item.iter_markers())
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Assign each test to its tier, and give all workers the same order.
+    """Assign each test to its tier.
 
     Long tests are moved to the front, so that no worker waits for them at the end.
     """
@@ -269,7 +254,6 @@ def pytest_collection_modifyitems(items):
         if (is_external or is_only_exhaustive) and "hosts" not in markers:
             item.add_marker("slow")
     items.sort(key=lambda item: (item.get_closest_marker("slow") is None, item.path.parts))
-    require_none_hidden([item for item in items if _is_quick(item)])
 
 
 # Skipped tests

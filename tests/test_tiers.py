@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.collection import QUICK_TIER
+from tests.conftest import QUICK_TIER
 from tests.support.servers.server import ROOT
 from tests.support.system.process import run_tool
 
@@ -42,20 +42,12 @@ def collect(directory, selection, **files):
 
 
 @pytest.mark.slow
-def test_quick_tier_imports_no_slow_file_and_keeps_the_first_cases(tmp_path):
-    browser = "pytestmark = [pytest.mark.timeout(1), pytest.mark.slow]\nimport not_installed"
+def test_quick_tier_needs_no_playwright_and_keeps_the_first_cases(tmp_path):
+    browser = "import sys\nsys.modules['playwright'] = None\nimport tests.support.frontends.browser"
     variants = "@pytest.mark.slow(after=1)\n@pytest.mark.parametrize('n', 'ab')\ndef test_n(n): ..."
     done = collect(tmp_path, QUICK_TIER, test_browser=browser, test_variants=variants)
     assert done.returncode == 0, done.stdout
     assert re.findall(r"::(\S+)", done.stdout) == ["test_n[a]"]
-
-
-@pytest.mark.slow
-def test_collecting_all_tiers_fails_if_a_quick_test_is_hidden(tmp_path):
-    overridden = "pytestmark = pytest.mark.slow\npytestmark = []\ndef test_quick(): pass"
-    done = collect(tmp_path, "slow", test_overridden=overridden)
-    assert done.returncode == pytest.ExitCode.USAGE_ERROR
-    assert "test_overridden.py::test_quick" in done.stderr
 
 
 WITH_CAPABILITIES = """

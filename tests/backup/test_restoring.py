@@ -89,7 +89,9 @@ def test_a_restored_server_has_the_same_config_and_identities(lab):
 def test_restore_warns_of_a_program_an_absent_destination_and_a_surviving_image(lab, tmp_path):
     absent = tmp_path / "usb"
     text = CONFIG.replace("[server]\n", '[server]\non_problem = ["/bin/page-me"]\n')
-    lab.config.write_text(f'{text}[backup_jobs.weekly]\ndestination = "{absent}"\n', encoding="utf-8")
+    lab.config.write_text(
+        f'{text}[backup_jobs.weekly]\ndestination = "{absent}"\n', encoding="utf-8"
+    )
     lab.back_up()
     output = run("restore", lab.destination, lab.directory, "--force", "--dry-run")
     assert "/bin/page-me" in output

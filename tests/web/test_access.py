@@ -1,13 +1,13 @@
 """The manual's way from a network rule to named nodes with CHAP, in the web UI."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
+    expect,
     go_to,
     open_page,
     press,

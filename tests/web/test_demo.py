@@ -6,10 +6,14 @@ import signal
 import sys
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.client import ConnectionLost, Portal, Session
-from tests.support.frontends.browser import accessibility_violations, layout_problems, open_page
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    expect,
+    layout_problems,
+    open_page,
+)
 from tests.support.system.process import child
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]

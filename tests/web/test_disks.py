@@ -4,10 +4,15 @@ import asyncio
 import contextlib
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
-from tests.support.frontends.browser import accessibility_violations, go_to, open_page, press
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    expect,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.servers.server import TARGET, Setup, serving
 
 NODE = "iqn.2026-11.lab.example:node1"

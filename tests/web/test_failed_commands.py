@@ -1,12 +1,11 @@
 """An initiator's page lists its failed commands, and a disk's page shows its I/O route."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client.cdbs import inquiry, read_16
 from pyiscsi_target.iscsi.pdu import SnackRequest
-from tests.support.frontends.browser import go_to, open_page
+from tests.support.frontends.browser import expect, go_to, open_page
 from tests.support.protocol.pdus import frame
 from tests.support.protocol.peer import Peer
 from tests.support.servers.server import Setup, serving

@@ -10,7 +10,6 @@ import sys
 from functools import partial
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.client import (
     LoginRefused,
@@ -20,6 +19,7 @@ from pyiscsi_target.client import (
 from tests.support.frontends.browser import (
     accessibility_violations,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

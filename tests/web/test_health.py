@@ -5,12 +5,12 @@ import json
 import sys
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
+    expect,
     open_page,
     press,
     show_details,

@@ -1,12 +1,12 @@
 """Detached images, directories and pending edits in the web UI."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
+    expect,
     go_to,
     open_page,
     press,

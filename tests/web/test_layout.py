@@ -1,10 +1,10 @@
 """Every view, with long names and lists, on a desktop and on a phone."""
 
 import pytest
-from playwright.async_api import expect
 
 from tests.support.frontends.browser import (
     accessibility_violations,
+    expect,
     go_to,
     layout_problems,
     open_page,

@@ -3,7 +3,6 @@
 import re
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Portal
@@ -11,6 +10,7 @@ from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
+    expect,
     go_to,
     open_page,
     press,

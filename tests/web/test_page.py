@@ -5,7 +5,6 @@ import contextlib
 import re
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import url_with_token
 from pyiscsi_target.client import (
@@ -18,6 +17,7 @@ from pyiscsi_target.client import (
 )
 from tests.support.frontends.browser import (
     accessibility_violations,
+    expect,
     go_to,
     layout_problems,
     open_page,

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
@@ -18,6 +17,7 @@ from tests.support.frontends.browser import (
     accessibility_violations,
     close_result,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

@@ -1,12 +1,12 @@
 """The web UI shows the short names and the descriptions of changes that the server sends."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Initiator, Portal, Session
 from tests.support.frontends.browser import (
     close_result,
+    expect,
     go_to,
     open_page,
 )

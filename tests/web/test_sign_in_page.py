@@ -1,11 +1,11 @@
 """The setup link, signing in and out, and changing the password, in Chromium."""
 
 import pytest
-from playwright.async_api import expect
 
 from tests.support.frontends.browser import (
     accessibility_violations,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

@@ -5,10 +5,10 @@ import os
 import pytest
 
 from pyiscsi_target.config.editing.create import create_appliance_config
+from tests.support.frontends import first_run
 from tests.support.system.process import run_tool
 from tests.windows.server import DIRECTORY, serving
 
-first_run = pytest.importorskip("tests.support.frontends.first_run", reason="needs Playwright")
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 

@@ -5,9 +5,13 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from playwright.async_api import Browser, Locator, Page, async_playwright, expect
+import pytest
 
 from tests.support.system.process import missing_tool, tool
+
+pytest.importorskip("playwright", reason="needs Playwright, which `make test-all` installs")
+
+from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
 Fields = Mapping[str, str | bool]
 

@@ -5,7 +5,6 @@ import re
 from typing import NamedTuple
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.client import (
     Credentials,
@@ -20,6 +19,7 @@ from tests.support.frontends.browser import (
     chromium,
     complete,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

@@ -1,13 +1,12 @@
 """What an administrator does in the web UI after losing a disk or the whole server."""
 
-from playwright.async_api import expect
-
 from pyiscsi_target.client import Reservations
 from tests.support.frontends.browser import (
     chromium,
     close_result,
     complete,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

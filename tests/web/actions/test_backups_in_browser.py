@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.admin.jobs.destination import default_format
@@ -14,6 +13,7 @@ from tests.support.frontends.browser import (
     accessibility_violations,
     close_result,
     complete,
+    expect,
     go_to,
     open_page,
     press,

@@ -1,11 +1,11 @@
 """A DVD drive in a browser."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from tests.support.frontends.browser import (
     complete,
+    expect,
     go_to,
     open_page,
     press,

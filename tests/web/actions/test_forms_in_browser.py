@@ -1,7 +1,6 @@
 """The controls of forms and the menus of rows in Chromium, on a real server."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.editing.notification_settings import stored_settings
@@ -10,6 +9,7 @@ from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
     confirm,
+    expect,
     fill,
     go_to,
     open_page,

@@ -6,7 +6,6 @@ import sys
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import (
@@ -23,6 +22,7 @@ from tests.support.frontends.browser import (
     close_result,
     complete,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

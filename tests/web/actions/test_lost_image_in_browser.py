@@ -3,9 +3,8 @@
 import asyncio
 
 import pytest
-from playwright.async_api import expect
 
-from tests.support.frontends.browser import complete, press
+from tests.support.frontends.browser import complete, expect, press
 from tests.support.storage.backups import Lab
 from tests.web.actions.test_recovery_in_browser import new_server
 

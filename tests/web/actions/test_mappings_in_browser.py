@@ -1,12 +1,12 @@
 """Disks without a target, and editing a target, in a browser."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import (
     complete,
+    expect,
     go_to,
     open_page,
     press,

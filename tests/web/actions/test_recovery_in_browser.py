@@ -5,7 +5,6 @@ import shutil
 from contextlib import asynccontextmanager
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
@@ -15,6 +14,7 @@ from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

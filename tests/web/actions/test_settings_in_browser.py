@@ -5,7 +5,6 @@ import contextlib
 import time
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session, discover
@@ -18,6 +17,7 @@ from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
     confirm,
+    expect,
     fill,
     go_to,
     open_page,

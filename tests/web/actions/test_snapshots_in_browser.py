@@ -1,7 +1,6 @@
 """Snapshot descriptions and jobs in Chromium, on a real server."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Reservations, ReservationType
@@ -11,6 +10,7 @@ from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.browser import (
     complete,
     confirm,
+    expect,
     go_to,
     open_page,
     press,

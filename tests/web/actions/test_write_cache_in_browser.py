@@ -1,11 +1,11 @@
 """A write cache that a host has turned off, in a browser."""
 
 import pytest
-from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Initiator, Portal, Session
 from tests.support.frontends.browser import (
+    expect,
     go_to,
     open_page,
     press,
