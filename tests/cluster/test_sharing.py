@@ -232,7 +232,6 @@ async def test_clear_and_release_notify_each_registrant_once(tmp_path, request_,
         assert await unregistered.ready(LUN) == await b.ready(LUN) == []
 
 
-@pytest.mark.slow
 async def test_all_tg_pt_registers_all_four_target_ports(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, TARGET, 0)
@@ -247,7 +246,6 @@ async def test_all_tg_pt_registers_all_four_target_ports(tmp_path):
         assert await reservations_of(b).read_keys() == (2, [])
 
 
-@pytest.mark.slow
 async def test_spec_i_pt_registers_only_through_the_requesting_target_port(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, SECOND, 0), await cluster.all_paths(B)
@@ -263,7 +261,6 @@ async def test_spec_i_pt_registers_only_through_the_requesting_target_port(tmp_p
         }
 
 
-@pytest.mark.slow
 async def test_spec_i_pt_with_all_tg_pt_registers_every_path(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, SECOND, 0), await cluster.all_paths(B)
@@ -273,7 +270,6 @@ async def test_spec_i_pt_with_all_tg_pt_registers_every_path(tmp_path):
         assert [await write_status(path) for path in b] == [Status.GOOD] * 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unregister", [False, True])
 async def test_reservation_moves_to_another_target_port(tmp_path, unregister):
     async with cluster_of(tmp_path) as cluster:
@@ -320,7 +316,6 @@ async def test_a_reserve_conflicts_with_the_same_initiator_through_another_targe
         assert await write_status(second) == Status.GOOD
 
 
-@pytest.mark.slow
 async def test_loss_of_one_session_does_not_affect_the_other(tmp_path):
     """Two sessions of one initiator port, with one ISID, at two targets: two nexuses."""
     async with cluster_of(tmp_path) as cluster:
@@ -373,7 +368,6 @@ async def test_preempt_and_abort_reaches_tasks_on_other_targets(tmp_path):
         assert not any(write.done for write in writes)
 
 
-@pytest.mark.slow
 async def test_reset_notifies_each_nexus_once(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, SECOND, 1)

@@ -58,7 +58,6 @@ def test_edit_that_adds_a_link_to_another_disk_is_rejected(config):
             edit.write()
 
 
-@pytest.mark.slow
 def test_reload_rejects_a_link_even_while_another_disk_hangs(config, monkeypatch):
     running = load_config(config)
     config.write_text(DISKS + LINKED)

@@ -49,7 +49,6 @@ initiators = [
 """
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("path", "line"),
     [

@@ -138,7 +138,6 @@ async def test_parent_that_is_already_served_writable_still_starts(tmp_path, eve
     assert not await problem_of(tmp_path, **disks["data"])
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("image_format", ["vhdx", "vhd"])
 def test_resizing_a_parent_warns_with_the_command_that_repairs_the_child(tmp_path, image_format):
     parent, child = with_checkpoint(tmp_path, image_format)

@@ -55,7 +55,6 @@ def machine(tmp_path, monkeypatch):
     return Machine(tmp_path, FakeDevices(tmp_path, monkeypatch))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"read_only": True}, {"discard_on_exit": True}])
 def test_different_device_at_the_same_path_is_rejected(machine, keys):
     old = machine.devices.add("sdc", device__wwid="naa.500a")
@@ -77,7 +76,6 @@ def test_different_device_at_the_same_path_is_rejected(machine, keys):
     machine.start("disk", **keys)
 
 
-@pytest.mark.slow
 def test_accepted_device_must_not_be_smaller(machine):
     """A smaller one also needs `disk resize`."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")
@@ -92,7 +90,6 @@ def test_accepted_device_must_not_be_smaller(machine):
     machine.start("disk")
 
 
-@pytest.mark.slow
 def test_device_without_a_serial_differs_only_from_one_with_a_serial(machine):
     nameless = [machine.devices.add(f"sd{name}") for name in "ab"]
     numbered = machine.devices.add("nvme0n1", wwid="eui.17")
@@ -134,7 +131,6 @@ def test_other_device_at_a_detached_path_is_a_new_disk(machine):
     assert [*KnownDisks(directory).names_of(path)] == []
 
 
-@pytest.mark.slow
 def test_first_device_is_recorded_if_the_state_has_none(machine):
     """Older versions did not record the device."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")
@@ -189,7 +185,6 @@ def record_as_earlier_release(machine, device):
     state.close()
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_upgrade", [False, True])
 def test_swapped_enclosures_with_the_same_wwn_are_detected(machine, is_upgrade):
     wwn = "naa.5000000000000001"

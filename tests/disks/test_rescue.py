@@ -194,7 +194,6 @@ async def test_failed_rescue_changes_no_file_and_a_second_one_has_later_writes(
     assert await chain.stored() == LATER
 
 
-@pytest.mark.slow
 async def test_file_that_appears_during_the_copy_is_not_overwritten(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     after_copy(monkeypatch, lambda: asyncio.to_thread(chain.image.write_text, "new"))
@@ -401,7 +400,6 @@ async def test_renamed_directory_is_only_to_be_renamed_back(tmp_path):
         assert not chain.image.parent.exists()
 
 
-@pytest.mark.slow
 async def test_target_of_a_deleted_link_is_not_moved(tmp_path):
     chain, target = Chain(tmp_path, "img"), tmp_path / "target.img"
     done("create", target, "--size", "4MiB")
@@ -412,7 +410,6 @@ async def test_target_of_a_deleted_link_is_not_moved(tmp_path):
         assert f"link to {target}" in await chain.fails("disk rescue data")
 
 
-@pytest.mark.slow
 async def test_truncated_image_is_not_copied(tmp_path):
     chain = Chain(tmp_path, "img")
     async with chain.served() as live:

@@ -154,7 +154,6 @@ async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, damag
         assert live.app.disks_not_ready() == {}
 
 
-@pytest.mark.slow
 async def test_unexpected_open_error_affects_only_that_disk(tmp_path, monkeypatch):
     """An image file may contain anything."""
 
@@ -482,7 +481,6 @@ async def test_discard_on_exit_keeps_changes_private_and_temporary(tmp_path, suf
     assert sorted(os.listdir(tmp_path)) == ["config.toml", golden.name, "state"]
 
 
-@pytest.mark.slow
 async def test_discard_on_exit_leaves_a_new_image_empty(tmp_path):
     disks = {"a": {"path": "a.vhdx", "size": SIZE, "discard_on_exit": True}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -626,7 +624,6 @@ def test_default_physical_block_size_is_at_most_4_kib(keys, prefers_bytes, shown
     assert settings_of(config, store).physical_block_size == shown_bytes
 
 
-@pytest.mark.slow
 async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("first", "second", "uncached")}
     disks["uncached"]["write_cache"] = False

@@ -70,7 +70,6 @@ def test_snapshot_from_before_the_first_start_keeps_the_size(tmp_path, new):
     assert served_size(tmp_path) == SIZE
 
 
-@pytest.mark.slow
 def test_replacement_file_is_served_with_its_own_size(tmp_path):
     put(tmp_path / "a.vhd", new_dynamic(SIZE))
     assert served_size(tmp_path) == SIZE

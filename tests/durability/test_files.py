@@ -94,7 +94,6 @@ def test_names_are_durable_with_the_calls_of_windows(tmp_path, monkeypatch):
         write_secret(tmp_path / "password.json", b"{}")
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("code", "status"), [(errno.EACCES, 0), (errno.EIO, 1)])
 def test_backup_needs_no_permission_to_read_the_parent(tmp_path, monkeypatch, code, status):
     lab = Lab(tmp_path)

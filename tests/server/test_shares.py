@@ -241,7 +241,6 @@ def test_replacement_waits_for_the_reader_of_a_target_that_smb_has_deleted(tmp_p
 # Outages
 
 
-@pytest.mark.slow
 async def test_writes_continue_and_truncation_is_detected_without_lseek(smb, tmp_path, monkeypatch):
     async with serving_disk(tmp_path) as (live, session):
         fail(monkeypatch, "lseek", errno.EBADF, is_image)

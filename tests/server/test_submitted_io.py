@@ -132,7 +132,6 @@ async def test_a_cached_read_waits_for_a_submitted_write_of_its_blocks(rig):
     assert done.data == bytes(BLOCK) + b"o" * BLOCK
 
 
-@pytest.mark.slow
 async def test_a_write_back_write_waits_for_a_submitted_read_of_its_blocks(rig):
     rig.store.is_cached = False
     tag, pdu = rig.one.scsi(read_16(0, 1), read_bytes=BLOCK)

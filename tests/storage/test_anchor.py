@@ -200,7 +200,6 @@ async def test_hole_in_an_allocated_block_is_not_anchored(name, tmp_path):
         ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.vhd", "disk.vhdx"])
 async def test_anchored_range_of_a_parent_is_deallocated_in_its_child(name, tmp_path):
     """A write to the child would need its own space."""

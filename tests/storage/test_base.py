@@ -63,7 +63,6 @@ def extents_at(offset, *pieces):
     return found
 
 
-@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 11), st.sampled_from(Provisioning)), min_size=1))
 def test_rounding_matches_a_block_by_block_model(pieces):
     units = [state for length, state in pieces for _ in range(length)]

@@ -92,7 +92,6 @@ class Reader:
         return bytes(self.content)
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
 async def test_concurrent_writes_do_not_appear_in_the_copy(old, seed):
     """Writes of all kinds and sizes go to blocks before, at and after the reader's position."""
@@ -158,7 +157,6 @@ async def test_a_write_waits_while_its_block_is_read(old):
     assert await reader.rest() == before
 
 
-@pytest.mark.slow
 async def test_overlapping_writes_save_a_block_once(old):
     inner = filled()
     before, store = bytes(inner.content), copied(inner, old)
@@ -181,7 +179,6 @@ async def test_holes_take_neither_space_nor_time(old, tmp_path):
     assert len(pieces) == 16
 
 
-@pytest.mark.slow
 async def test_a_large_unmap_needs_few_reads(old):
     """On a slow disk, the number of reads decides whether it times out."""
     inner = filled(SlowStore)

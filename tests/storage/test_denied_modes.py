@@ -47,7 +47,6 @@ def test_snapshots_are_recognized_guarded_restored_and_deleted(tmp_path, name):
     assert os.listdir(tmp_path) == [name]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data@one.vhdx", "data@two.vhdx"])
 def test_deletion_without_write_access_fails_before_it_marks(tmp_path, monkeypatch, name):
     deletion = plan_deletion(with_snapshots(tmp_path / "data.vhdx"), "one")

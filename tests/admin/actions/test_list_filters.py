@@ -15,7 +15,6 @@ TARGETS = {
 }
 
 
-@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     ("options", "targets", "disks"),
     [

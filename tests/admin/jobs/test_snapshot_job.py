@@ -248,7 +248,6 @@ async def test_job_for_a_target_follows_its_disks_and_its_name(tmp_path):
         assert (job.disks, job.target) == (("data", "new"), None)
 
 
-@pytest.mark.slow
 async def test_renamed_disk_stays_in_its_job_and_the_preview_says_so(tmp_path):
     file = tmp_path / "config.toml"
     config_of(tmp_path, disks=DISKS)

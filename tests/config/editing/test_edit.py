@@ -130,7 +130,6 @@ name = "*"
 """
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("blank", ["\n", ""])
 @pytest.mark.parametrize(
     "edit",

@@ -92,7 +92,6 @@ class Write:
 
 
 class TestCombined:
-    @pytest.mark.slow
     @given(
         blocks=st.integers(1, 40),
         immediate_part=st.integers(0, 100),

@@ -127,7 +127,6 @@ async def test_an_ordered_command_comes_after_older_ones(disk):
     assert disk.running[-2].result().data == b"w" * BLOCK
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("scope", ["disk", "initiator"])
 async def test_throttled_write_is_fenced_by_a_preempt_and_survives_a_reload(tmp_path, scope):
     """An initiator's limit is shared by all its sessions, and no session is closed."""

@@ -114,7 +114,6 @@ async def test_only_its_part_is_off_until_the_remedy_is_applied(file, name, cont
         assert not await denied_logins(live, **{name: NEW_SECRET.encode()})
 
 
-@pytest.mark.slow
 async def test_no_weaker_rule_applies_instead(file):
     for name in ("own", "discovery"):
         file.with_name(name).write_text("")
@@ -180,7 +179,6 @@ def test_standby_gateway_is_not_restarted_if_it_would_lose_a_secret(file):
         check_restart(file, running)
 
 
-@pytest.mark.slow
 async def test_new_secret_does_not_take_the_name_of_a_missing_one(file):
     await change(file, "target", "secret", "--target", OPEN)
     load_config(file).targets[OPEN].chap[0].secret.path.unlink()

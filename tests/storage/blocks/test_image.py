@@ -279,7 +279,6 @@ async def count_yields(work):
     return count
 
 
-@pytest.mark.slow
 async def test_large_range_does_not_block_the_event_loop():
     disk = Blocks(4096)
     for block in range(4096):

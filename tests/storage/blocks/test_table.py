@@ -12,7 +12,6 @@ PAGE = 1 << PAGE_SHIFT
 _counts = st.sampled_from([1, 5, 8192, PAGE - 1, PAGE, PAGE + 1, 3 * PAGE])
 
 
-@pytest.mark.slow
 @given(
     filler=st.sampled_from([0, -1]),
     counts=st.lists(_counts, min_size=1, max_size=4),

@@ -51,7 +51,6 @@ def test_copy_is_not_written_to_an_existing_temporary_file(source, tmp_path):
     assert not target.is_symlink()
 
 
-@pytest.mark.slow
 def test_copy_shares_blocks_if_it_can(source, tmp_path, monkeypatch):
     def share(source, target):
         os.write(target, b"shared")

@@ -49,7 +49,6 @@ def test_snapshot_with_a_user_created_child_cannot_be_deleted(image):
     assert list(image.parent.iterdir()) == [image]
 
 
-@pytest.mark.slow
 def test_children_next_to_other_configured_disks_are_found(image):
     """A disk's format comes from the config, even if its suffix suggests another."""
     change_snapshots("snapshot", [image], "one")
@@ -98,7 +97,6 @@ async def test_merge_is_rejected_if_another_image_needs_either_file(image):
     assert await merge_image(grandchild, lambda done, total: None) == two
 
 
-@pytest.mark.slow(after=1)
 async def test_compacted_parent_still_matches_its_child(image):
     await write(image)
     child = image.with_stem("lab")

@@ -374,7 +374,6 @@ def test_deletion_changes_nothing_if_the_parent_cannot_grow(tmp_path, suffix, mo
     disk.check_files()
 
 
-@pytest.mark.slow
 def test_unreadable_snapshot_stops_the_deletion_of_what_may_be_its_parent(tmp_path, suffix):
     disk = new_disk(tmp_path / "disk", suffix)
     disk.take("one")

@@ -111,7 +111,6 @@ async def test_concurrent_requests_keep_each_others_data(kind, seed):
     assert await read_all(open_blocks(RecordingFile(file.killed()), find)) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_write_that_races_with_freeing_its_block_never_hits_another_block(seed, monkeypatch):
     """That block's content depends on the order. All other blocks keep theirs."""

@@ -63,7 +63,6 @@ def empty(request):
     return contents(new_fixed(SIZE)) if is_fixed else small_dynamic(SIZE, BLOCK)
 
 
-@pytest.mark.slow
 async def test_a_disk_without_blocks_grows_beyond_its_table():
     """The table does not end on a sector boundary, but what follows it must start on one."""
     disk = open_raw(await filled(small_dynamic(SIZE, BLOCK), b""))
@@ -250,7 +249,6 @@ async def test_fixed_disk_can_be_expanded_after_an_interrupted_expansion(size):
             assert file_of(found).size_bytes == size + 512
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["fixed", "dynamic", "child"])
 @pytest.mark.parametrize("size", [2 * BLOCK, SIZE + 2 * BLOCK])
 async def test_a_resize_that_fails_can_be_repeated(kind, size):

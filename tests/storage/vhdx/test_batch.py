@@ -43,7 +43,6 @@ async def test_scattered_durable_writes_need_two_flushes_one_log_entry_and_no_co
     assert len([one for one in written if one != data and len(one) > 4 * KIB]) == 1
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("step", "writes_kib", "present_kib"),
     [

@@ -29,7 +29,6 @@ async def with_gaps(file, parent=None):
     return content
 
 
-@pytest.mark.slow
 async def test_compacting_shrinks_the_file_to_its_used_blocks():
     file = new_file(SIZE)
     content = await with_gaps(file)

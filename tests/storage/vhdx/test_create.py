@@ -73,7 +73,6 @@ def test_invalid_parameters_are_rejected_before_writing(disk, match):
     assert file.content == b""
 
 
-@pytest.mark.slow
 def test_an_incomplete_file_is_not_a_vhdx_file():
     class Watched(RecordingFile):
         def flush_blocking(self):

@@ -101,7 +101,6 @@ async def test_extents_follow_writes_and_deallocation():
     assert await disk.extents(0, 8 * MIB, 9) == [Extent(0, 8 * MIB, DEALLOCATED)]
 
 
-@pytest.mark.slow
 async def test_a_fixed_disk_keeps_its_blocks():
     file = new_file(kind=ImageKind.FIXED)
     disk = open_disk(file)
@@ -214,7 +213,6 @@ async def test_an_interrupted_replay_can_be_repeated():
     assert flushes > 4
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("lost", [0, 1, 2])
 async def test_power_loss_during_the_first_write_leaves_a_valid_disk(lost):
     content = new_file(2 * MIB).killed()
@@ -271,7 +269,6 @@ async def test_a_read_only_file_is_replayed_in_memory():
     assert read_only.killed() == content
 
 
-@pytest.mark.slow
 async def test_file_shorter_than_its_flushed_size_is_rejected():
     """A power loss cannot cause this, so the file was truncated."""
     file = new_file(4 * MIB)
@@ -288,7 +285,6 @@ async def test_file_shorter_than_its_flushed_size_is_rejected():
             assert left.killed() == content[:-MIB]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "block_bytes", "sector_bytes"),
     [(9 * MIB, 8 * MIB, 512), (3 * MIB, 32 * MIB, 512), (2 * MIB + 4096, MIB, 4096)],
@@ -479,7 +475,6 @@ async def test_space_of_a_failed_copy_is_not_reused_as_clean():
     assert await read(child, 0, MIB) == fill(200, MIB)
 
 
-@pytest.mark.slow
 async def test_garbage_under_clear_bitmap_bits_is_never_exposed():
     """Other programs may leave anything there. The parent has the first half of the block."""
     parent_file = new_file(4 * MIB)
@@ -503,7 +498,6 @@ async def test_garbage_under_clear_bitmap_bits_is_never_exposed():
     await child.close()
 
 
-@pytest.mark.slow
 async def test_child_rejects_a_modified_missing_or_mismatched_parent():
     file, parent, _ = await child_of_filled_parent()
     content = parent.file.killed()
@@ -522,7 +516,6 @@ async def test_child_rejects_a_modified_missing_or_mismatched_parent():
         open_disk(child, disk)
 
 
-@pytest.mark.slow
 async def test_grandchild_reads_through_both_ancestors():
     file, parent, model = await child_of_filled_parent()
     child = open_disk(file, parent)

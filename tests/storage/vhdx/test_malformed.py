@@ -193,7 +193,6 @@ async def test_mutated_field_gives_a_storage_error_or_a_working_disk(clean, dirt
     assert all(counts)
 
 
-@pytest.mark.slow
 async def test_truncated_file_is_rejected(clean, dirty):
     for length in (0, 8, 64 * KIB, MIB - 1, MIB, 2 * MIB, 3 * MIB, 4 * MIB, len(clean) - MIB):
         assert_rejected(clean[:length], "recorded")
@@ -204,7 +203,6 @@ async def test_truncated_file_is_rejected(clean, dirty):
 # Error messages
 
 
-@pytest.mark.slow
 def test_wrong_file_type_identifier_is_rejected(clean):
     assert_rejected(put(clean, 0, b"conectix"), "file type identifier at byte 0", 0)
 
@@ -251,7 +249,6 @@ def region(content, index, entry):
     return content
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("guid", "file_offset", "length", "required", "match"),
     [
@@ -312,7 +309,6 @@ def bat_entry(content, block, file_offset, state):
     return put(content, BAT + block * 8, struct.pack("<Q", file_offset | state))
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("file_offset", "state", "match"),
     [
@@ -329,7 +325,6 @@ def test_invalid_bat_entry_is_rejected(clean, file_offset, state, match):
     assert_rejected(bat_entry(clean, 1, file_offset, state), match)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("state", [0, 1, 2, 3, 5])
 async def test_absent_blocks_read_as_zeroes(clean, state):
     """Such a block may have a file offset, which it keeps on a write unless it is in use."""
@@ -388,7 +383,6 @@ def test_log_that_writes_to_a_forbidden_range_is_rejected(dirty):
         assert_rejected(content, match, LOG)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 async def test_stale_entries_of_an_earlier_log_are_ignored(kind):
     """The log of the second session overwrites that of the first."""

@@ -103,7 +103,6 @@ async def _race(file, parent, seed):
     await check_crashes(file, model, 3, seed, parent)
 
 
-@pytest.mark.slow
 async def test_writes_that_need_the_parent_share_flushes():
     file = new_file(4 * MIB)
     disk = open_disk(file)

@@ -115,7 +115,6 @@ async def test_closing_truncates_the_unused_space():
     assert [finding.text for finding in await reopened(file.killed()).findings()] == []
 
 
-@pytest.mark.slow
 async def test_concurrent_allocations_share_a_log_entry():
     file = JitteryFile(new_file(64 * MIB).killed(), seed=1)  # so that they wait for one another
     disk = open_disk(file)

@@ -39,7 +39,6 @@ def test_a_snapshot_is_taken_of_all_images_or_of_none(images):
     assert names(images) == [["one"], ["one"]]
 
 
-@pytest.mark.slow(after=2)
 def test_nothing_changes_if_one_image_has_no_such_snapshot(images):
     change_snapshots("snapshot", images[:1], "one")
     for change in ("restore", "delete-snapshot"):

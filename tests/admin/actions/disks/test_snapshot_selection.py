@@ -60,7 +60,6 @@ async def test_snapshot_of_all_disks_refuses_a_full_copy(config, monkeypatch):
     assert not snapshot_files(config)
 
 
-@pytest.mark.slow
 async def test_snapshot_of_all_disks_refuses_a_parent(tmp_path):
     base = tmp_path / "base.vhdx"
     await succeeds("disk", "create", base, "--size", "4MiB")

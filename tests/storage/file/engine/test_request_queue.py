@@ -357,7 +357,6 @@ async def test_a_durable_write_is_submitted_only_once_its_block_is_durable(tmp_p
         assert write.done()
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["child.vhd", "child.vhdx"])
 async def test_a_differencing_disk_submits_to_the_file_that_has_the_data(tmp_path, name):
     child = tmp_path / name

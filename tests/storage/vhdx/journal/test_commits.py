@@ -60,7 +60,6 @@ async def test_failing_callback_does_not_stall_another_write_of_its_batch(drive)
     assert [type(context["exception"]) for context in reported] == [RuntimeError]
 
 
-@pytest.mark.slow
 async def test_log_with_a_flush_after_each_write_needs_about_one_sync_for_each(drive):
     async with drive.open() as disk:
         for number in range(100):
@@ -94,7 +93,6 @@ async def test_power_cut_during_a_commit_leaves_the_old_or_the_new_page(steady_d
             assert await read(reopened(state, parent), 0, PAGE) in (fill(200, PAGE), DATA)
 
 
-@pytest.mark.slow
 async def test_idle_disk_commits_and_removes_its_journal(drive, monkeypatch):
     monkeypatch.setattr(commits, "INTERVAL_S", 0.01)
     async with drive.open() as disk:
@@ -104,7 +102,6 @@ async def test_idle_disk_commits_and_removes_its_journal(drive, monkeypatch):
         assert await read(drive.after_power_cut().open(), 0, PAGE) == DATA
 
 
-@pytest.mark.slow
 async def test_pending_marks_are_bounded(drive, monkeypatch):
     for name in ("LOAD_MIN", "LOAD_INITIAL", "LOAD_MAX"):
         monkeypatch.setattr(commits, name, 4 * (commits.load_per_write(MIB) + PAGE))
@@ -116,7 +113,6 @@ async def test_pending_marks_are_bounded(drive, monkeypatch):
             assert pages <= 2 * 4 + 1  # two commits, and a write that was in flight before them
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [lambda disk: disk.resize(8 * MIB), lambda disk: disk.begin_merge(), lambda disk: disk.close()],
@@ -130,7 +126,6 @@ async def test_maintenance_leaves_nothing_pending(drive, change):
         assert await read(drive.after_power_cut().open(), 0, PAGE) == DATA
 
 
-@pytest.mark.slow
 async def test_failed_sync_fails_the_pending_pages_until_recovery(drive):
     disk = drive.open()
     await write(disk, 0, DATA)
@@ -156,7 +151,6 @@ async def test_journal_has_the_permissions_of_its_image(child):
         assert getattr(journal, key) == getattr(image, key)
 
 
-@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     "obstruct",
     [
@@ -175,7 +169,6 @@ async def test_without_a_journal_writes_are_logged_immediately(child, obstruct):
         assert "child.vhdx" in disk.describe_route().fallbacks[-1]
 
 
-@pytest.mark.slow
 async def test_child_uses_no_journal_during_a_merge(child):
     async with open_pair(child, child.with_stem("parent"), read_only=False) as disk:
         await write(disk, 0, DATA)

@@ -65,7 +65,6 @@ async def test_acknowledged_write_survives_a_kill(drive, disk, write_on_route, j
     assert await after_kill(drive, MIB - 2 * PAGE, 3 * PAGE) == INHERITED + SECOND + INHERITED
 
 
-@pytest.mark.slow(after=1)
 @on_each_route
 async def test_failed_write_leaves_the_data_of_the_parent(drive, disk, write_on_route):
     drive.image.fail = FAILURE
@@ -98,7 +97,6 @@ async def test_first_write_completes_inline(disk):
     assert disk.write_now(PAGE, [SECOND])
 
 
-@pytest.mark.slow
 async def test_write_that_the_image_declines_is_not_marked(drive, disk):
     drive.image.slow = True
     drive.image.submit_write = lambda *arguments: False
@@ -109,7 +107,6 @@ async def test_write_that_the_image_declines_is_not_marked(drive, disk):
     assert await after_kill(drive, PAGE, PAGE) == SECOND
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("offset_bytes", "length_bytes"),
     [(PAGE, 512), (2 * PAGE - 512, 512), (MIB - PAGE, 2 * PAGE), (0, 512)],
@@ -125,7 +122,6 @@ async def test_fast_path_declines_all_but_whole_pages_of_one_block(
     assert await after_kill(drive, offset_bytes, length_bytes) == data
 
 
-@pytest.mark.slow
 async def test_first_write_loads_an_evicted_bitmap_inline(drive, disk, monkeypatch):
     monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)
     monkeypatch.setattr(bitmaps, "_PINNED_MAX", 0)
@@ -139,7 +135,6 @@ async def test_first_write_loads_an_evicted_bitmap_inline(drive, disk, monkeypat
     assert await after_kill(drive, 0, 3 * PAGE) == FIRST + SECOND + INHERITED
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("image_accepts", ["inline", "submitted", "neither"])
 async def test_submitted_rewrite_survives_a_kill(drive, disk, image_accepts):
     drive.image.slow = image_accepts != "inline"

@@ -154,7 +154,6 @@ async def test_forged_records_cannot_expose_or_overwrite_the_structures(killed):
     assert await state_of(killed) == (INHERITED, True)
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("parent.vhdx")])
 def test_image_does_not_open_without_its_journal(child, make):
     make(journal_path(child))

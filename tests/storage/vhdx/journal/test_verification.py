@@ -94,7 +94,6 @@ async def test_last_record_of_a_page_decides(killed):
     assert await first_page(killed.recover(matching, different)) == (INHERITED, True)
 
 
-@pytest.mark.slow
 async def test_only_an_unfinished_rewrite_of_this_image_repairs_a_page(killed):
     torn, rewrite = killed.written(0, ZEROES), killed.rewriting(0, SECOND)
     assert await first_page(killed.recover(torn, rewrite)) == (SECOND, False)
