@@ -16,6 +16,9 @@ from time import monotonic
 # How long one flush should take. It is short because a commit on another disk sends several
 # requests to the drive, each of which may have to wait for such a flush.
 FLUSH_S = 0.125
+# A plain copy leaves the drive to other disks between its flushes, so a commit rarely waits for two
+# of them. With flushes as short as `FLUSH_S`, it would take over a tenth longer on an SSD.
+COPY_FLUSH_S = 0.25
 SEEK_BYTES = 512 << 10  # about what a hard disk could have written during a seek
 MIN_COST_BYTES = 8 << 20  # smaller batches would not help a drive whose every flush is slow
 # A batch is at most this many times as large as the previous one, because background write-back can
@@ -27,10 +30,14 @@ class FlushBatch:
     """Counts what a job has written to one file since its last flush.
 
     The job calls `add` for each write, and once the batch `is_full`, flushes within `flushing`.
-    However fast the drive is, a batch is full at `max_bytes` or at `max_writes`.
+    Each flush should take `flush_s`. However fast the drive is, a batch is full at `max_bytes` or
+    at `max_writes`.
     """
 
-    def __init__(self, max_bytes: int = 256 << 20, max_writes: float = inf) -> None:
+    def __init__(
+        self, max_bytes: int = 256 << 20, max_writes: float = inf, *, flush_s: float = FLUSH_S
+    ) -> None:
+        self._flush_s = flush_s
         self._max_bytes = max_bytes
         self._max_writes = max_writes
         self._max_cost_bytes: float = MIN_COST_BYTES
@@ -66,5 +73,5 @@ class FlushBatch:
     def _timed(self, cost_bytes: int) -> Iterator[None]:
         began_s = monotonic()
         yield
-        took_s = max(monotonic() - began_s, FLUSH_S / _MAX_GROWTH)
-        self._max_cost_bytes = max(MIN_COST_BYTES, cost_bytes * FLUSH_S / took_s)
+        took_s = max(monotonic() - began_s, self._flush_s / _MAX_GROWTH)
+        self._max_cost_bytes = max(MIN_COST_BYTES, cost_bytes * self._flush_s / took_s)

@@ -7,7 +7,13 @@ import pytest
 
 from pyiscsi_target.storage import flush_batch
 from pyiscsi_target.storage.file import new_file
-from pyiscsi_target.storage.flush_batch import FLUSH_S, MIN_COST_BYTES, SEEK_BYTES, FlushBatch
+from pyiscsi_target.storage.flush_batch import (
+    COPY_FLUSH_S,
+    FLUSH_S,
+    MIN_COST_BYTES,
+    SEEK_BYTES,
+    FlushBatch,
+)
 from pyiscsi_target.storage.images import open_copy
 from pyiscsi_target.storage.images.convert import ImageWriter
 from pyiscsi_target.storage.images.merge import merge_into_parent
@@ -94,12 +100,8 @@ def test_writes_during_a_flush_belong_to_the_next_batch(monkeypatch):
 # The jobs
 
 
-@pytest.fixture
-def flushes(monkeypatch):
-    return TimedFlushes(monkeypatch)
-
-
-async def test_merge_flushes_in_batches(flushes):
+async def test_merge_flushes_in_batches(monkeypatch):
+    flushes = TimedFlushes(monkeypatch)
     parent = vhdx_disks.open_disk(vhdx_disks.new_file(17 * MIB))
     async with vhdx_disks.open_disk(vhdx_disks.new_file(17 * MIB, parent=parent), parent) as child:
         for offset in SCATTERED:
@@ -109,6 +111,11 @@ async def test_merge_flushes_in_batches(flushes):
         flushes.count_flushes(parent, "flush")
         await merge_into_parent(child, lambda done, total: None)
     assert flushes.batches == BATCHES
+
+
+@pytest.fixture
+def flushes(monkeypatch):
+    return TimedFlushes(monkeypatch, COPY_FLUSH_S)
 
 
 async def test_new_image_is_flushed_in_batches(flushes):

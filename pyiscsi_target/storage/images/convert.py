@@ -12,7 +12,7 @@ from ..blocks.content import CHUNK_BYTES, data_chunks, read_into
 from ..blocks.image import BlockImage
 from ..create import NewImage
 from ..dirty_bitmap import CHUNK_BYTES as _GRAIN_BYTES  # the shortest run that becomes a hole
-from ..flush_batch import FlushBatch
+from ..flush_batch import COPY_FLUSH_S, FlushBatch
 from ..open import open_image
 from ..space import SpacePlan
 from .inspect import estimate_data_bytes
@@ -24,7 +24,7 @@ class ImageWriter:
     def __init__(self, store: BackingStore, space: SpacePlan | None = None) -> None:
         self.store, self._space = store, space
         self._block = -1  # the block of a VHD or VHDX that was written last
-        self._unflushed = FlushBatch()
+        self._unflushed = FlushBatch(flush_s=COPY_FLUSH_S)
 
     async def write(self, offset_bytes: int, data: memoryview) -> list[tuple[int, int]]:
         """Write the nonzero runs of `data`, and return their (start, end). Raises StorageError."""

@@ -27,7 +27,7 @@ from ..file.file_system import reports_holes_reliably
 from ..file.new_file import COPY_BYTES, data_bytes
 from ..file.ntfs import fill_ntfs_holes
 from ..file.os_lock import lock_image
-from ..flush_batch import FlushBatch
+from ..flush_batch import COPY_FLUSH_S, FlushBatch
 from ..formats import ImageFormat, format_of
 from ..space import SpacePlan
 
@@ -147,7 +147,7 @@ def _copy_data(
     skips_zeroes: bool,
 ) -> None:
     size_bytes = os.fstat(fd).st_size
-    unflushed = FlushBatch(_UNSYNCED_BYTES)
+    unflushed = FlushBatch(_UNSYNCED_BYTES, flush_s=COPY_FLUSH_S)
     # List all data runs before reading, because readahead makes reserved ranges look like data.
     for offset, end in list(data_runs(source.fd, 0, size_bytes)):
         while offset < end:

@@ -9,16 +9,15 @@ from tests.support.storage.images import MIB
 SCATTERED = range(MIB, 17 * MIB, MIB)
 """The offsets of 16 writes, each of which needs a seek."""
 BATCHES = [2, 4, 5, 5]
-"""How those writes are flushed: the batch doubles until its flush takes `FLUSH_S`."""
-
-_WRITE_S = FLUSH_S / 4.5  # so four writes are too few for a batch, and five fill it
+"""How those writes are flushed: the batch doubles until its flush takes `flush_s`."""
 
 
 class TimedFlushes:
     """Emulates a slow drive with small batches. `batches` lists the writes of each flush."""
 
-    def __init__(self, patch):
+    def __init__(self, patch, flush_s=FLUSH_S):
         self.batches = []
+        self._write_s = flush_s / 4.5  # so four writes are too few for a batch, and five fill it
         self._patch = patch
         self._now_s = self._writes = 0
         patch.setattr(flush_batch, "monotonic", lambda: self._now_s)
@@ -39,7 +38,7 @@ class TimedFlushes:
     def _flushed(self, result):
         if self._writes:
             self.batches.append(self._writes)
-        self._now_s += self._writes * _WRITE_S
+        self._now_s += self._writes * self._write_s
         self._writes = 0
 
     def _after(self, owner, name, record):
