@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from queue import Queue
 
 import pytest
@@ -26,6 +26,7 @@ from tests.support.servers.live import config_of, serving
 from tests.support.storage.backups import run
 
 DISKS = {"data": {"path": "data.vhdx", "size": "4 MiB"}}
+HIDE_CURSOR, SHOW_CURSOR = b"\x1b[?25l", b"\x1b[?25h"
 
 
 class Display:
@@ -110,25 +111,34 @@ async def test_snapshot_job_shows_its_merge(tmp_path, monkeypatch, display):
 
 @contextmanager
 def on_terminal(*arguments):
-    """Run a command whose standard error is a terminal. Yields it, and a wait for its text."""
+    """Run a command whose standard error is a terminal. Yields it and that terminal."""
     controller, terminal = os.openpty()
     command = [sys.executable, "-m", "pyiscsi_target", *arguments]
     environment = {**os.environ, "TERM": "xterm"}
-
-    def wait_for(text):
-        shown = b""
-        while text not in shown:
-            shown += screen.read(4096)
-
     with (
         open(controller, "rb", buffering=0) as screen,
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=terminal, env=environment) as tool,
     ):
         os.close(terminal)
         try:
-            yield tool, wait_for
+            yield tool, screen
         finally:
             tool.kill()
+
+
+def wait_for(screen, text):
+    shown = b""
+    while text not in shown:
+        shown += screen.read(4096)
+
+
+def shown_until_exit(screen):
+    """Read the rest of a command's output. The command blocks if nothing reads its terminal."""
+    shown = b""
+    with suppress(OSError):  # EIO: the command has closed the terminal
+        while text := screen.read(4096):
+            shown += text
+    return shown
 
 
 @pytest.mark.slow
@@ -139,17 +149,18 @@ def test_terminal_shows_the_step_and_ctrl_c_leaves_the_job_running(tmp_path, rel
     source = release and source_of(release)
     with server_process.serving(server_process.Setup(DISKS), tmp_path, source=source) as server:
         run("schedule", "add", file, "nightly", folder, "--keep", 1)
-        with on_terminal("schedule", "run", file, "nightly") as (tool, wait_for):
-            wait_for(b"\x1b[?25h")  # the cursor is back
+        with on_terminal("schedule", "run", file, "nightly") as (tool, screen):
+            shown = shown_until_exit(screen)
+            assert shown.rindex(SHOW_CURSOR) > shown.rindex(HIDE_CURSOR)
             assert b"0 B written" in tool.stdout.read()
             assert tool.wait() == 0
         context = ActionContext(file)
         with (
             context.holding(context.load(), [backups_lock(folder)]),  # the pruning must wait
-            on_terminal("schedule", "run", file, "nightly") as (tool, wait_for),
+            on_terminal("schedule", "run", file, "nightly") as (tool, screen),
         ):
-            wait_for(b"backing up")
+            wait_for(screen, b"backing up")
             tool.send_signal(signal.SIGINT)
-            wait_for(b"schedule list")
+            assert b"schedule list" in shown_until_exit(screen)
             assert tool.wait() == 1
         server.process.wait_for_line(r"event=backup_job_finished\b.*Removed")
