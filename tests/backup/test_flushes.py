@@ -100,6 +100,7 @@ def test_check_and_merge_of_a_removal_share_its_progress(lab):
     assert_rises_steadily(reports)
 
 
+@pytest.mark.slow
 def test_check_before_a_backup_and_the_later_merge_each_report_their_progress(lab):
     backups, checking, removing = backups_in(lab.destination), [], []
     pruner = pruning.Pruner(backups, {}, lambda level, text: None, {})
@@ -111,6 +112,7 @@ def test_check_before_a_backup_and_the_later_merge_each_report_their_progress(la
     assert_rises_steadily(removing)
 
 
+@pytest.mark.slow
 def test_removal_can_be_cancelled_during_its_check_but_finishes_its_merge(lab):
     def cancel_after(share, done, total):
         if done > share * total:

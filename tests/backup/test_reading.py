@@ -48,6 +48,7 @@ async def intact_content(image):
     return b"".join(pieces)
 
 
+@pytest.mark.slow
 def test_each_file_is_read_ahead_in_turn_and_only_where_it_is_needed(chain, monkeypatch):
     image, (oldest, middle, newest) = chain
     hints = []

@@ -49,6 +49,7 @@ initiators = [
 """
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("path", "line"),
     [

@@ -39,6 +39,7 @@ def test_invalid_or_duplicate_naa_is_rejected(tmp_path, names, message):
     assert message in str(refused.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "designators"),
     [

@@ -41,6 +41,7 @@ async def test_11_4_5_data_that_does_not_fit_the_cdb_is_rejected_with_its_residu
         assert not any((await peer.command(read_16(0, 8), read_bytes=8 * BLOCK)).data)
 
 
+@pytest.mark.slow
 async def test_11_5_1_target_cold_reset_closes_all_sessions_of_the_target(tmp_path):
     """RFC 7143 11.5.1: TARGET COLD RESET closes all sessions of the target."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -77,6 +78,7 @@ async def test_11_5_1_target_cold_reset_needs_a_view_of_all_luns(tmp_path):
         await peer.wait_closed()
 
 
+@pytest.mark.slow
 async def test_11_5_1_logical_unit_reset_keeps_sessions_open(tmp_path):
     """RFC 7143 11.5.1: LOGICAL UNIT RESET resets one logical unit and closes no sessions."""
     async with serving(config_of(tmp_path), tmp_path) as live:

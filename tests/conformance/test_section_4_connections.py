@@ -36,6 +36,7 @@ async def content(peer, lba):
     return (await peer.run(peer.read(lba))).data[:1]
 
 
+@pytest.mark.slow
 async def test_13_2_connections_join_up_to_the_negotiated_limit(session):
     """RFC 7143 13.2: A session has at most MaxConnections connections."""
     first, *others = await session.open(3)
@@ -57,6 +58,7 @@ async def test_4_2_2_1_commands_start_in_the_order_of_their_numbers(session):
     assert await content(first, 0) == b"b"
 
 
+@pytest.mark.slow
 async def test_4_2_5_1_data_and_status_use_the_connection_of_their_command(session):
     """RFC 7143 4.2.5.1: R2Ts, data and the status use the connection of their command."""
     first, second = await session.open()
@@ -108,6 +110,7 @@ async def test_4_2_2_3_3_reset_is_inside_a_response_fence(session):
     assert (await second.finish(later)).asc[0] == 0x29
 
 
+@pytest.mark.slow
 async def test_11_5_1_abort_task_fills_the_gap_of_a_command_on_its_way(session):
     """RFC 7143 11.5.1: ABORT TASK for a command that has not arrived counts it as received."""
     first, second = await session.open()

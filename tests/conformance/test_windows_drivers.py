@@ -269,6 +269,7 @@ async def test_disk_starts_as_a_writable_thin_disk_with_a_write_cache(tmp_path, 
             await check(disk)
 
 
+@pytest.mark.slow
 async def test_disk_with_odx_starts_with_odx(tmp_path):
     async with connected(tmp_path, odx=True) as disk:
         await check_supported_pages(disk)
@@ -283,6 +284,7 @@ async def test_read_only_disk_starts_write_protected(tmp_path):
         assert not await is_writable(disk)
 
 
+@pytest.mark.slow
 async def test_disk_without_optional_features_does_not_offer_them(tmp_path):
     """ClassGetLBProvisioningResources requests its log page from every disk that lists page B2h.
 
@@ -442,6 +444,7 @@ async def check_expansion(disk, size_bytes):
     assert await disk.session.run(cdbs.read_16(last_lba, 1), len(data)) == data
 
 
+@pytest.mark.slow
 @each_disk_type
 async def test_expansion_is_announced_and_the_new_space_is_usable(tmp_path, disk_type):
     async with connected(tmp_path, disk_type) as disk:

@@ -83,16 +83,19 @@ def unchanged_backup(site):
 
 @pytest.mark.usefixtures("unchanged_backup")
 class TestRejected:
+    @pytest.mark.slow(after=1)
     async def test_new_disk_is_not_ready_at_any_start(self, site):
         for _ in range(2):
             assert REJECTED in await site.problem_at_start(path=site.backup_image)
 
+    @pytest.mark.slow(after=2)
     @pytest.mark.parametrize("key", ["read_only", "discard_on_exit"])
     async def test_disk_is_served_until_it_becomes_writable(self, site, key):
         assert not await site.problem_at_start(path=site.backup_image, **{key: True})
         assert REJECTED in await site.problem_at_start(path=site.backup_image)
         assert REJECTED in await fails("serve", site.file, status=1)
 
+    @pytest.mark.slow(after=1)
     async def test_retry_does_not_follow_a_link_in_place_of_a_lost_image(self, site, monkeypatch):
         monkeypatch.setattr(disk_module, "RETRY_INTERVAL_S", 0.01)
         assert not await site.problem_at_start()
@@ -105,6 +108,7 @@ class TestRejected:
             assert REJECTED in not_ready()["data"]
         assert REJECTED in await site.problem_at_start()
 
+    @pytest.mark.slow(after=1)
     async def test_rollback_does_not_open_a_link_that_was_rejected(self, site):
         assert not await site.problem_at_start()
         site.own_image.unlink()
@@ -191,6 +195,7 @@ class TestAlreadyServed:
         await succeeds("disk", "detach", "data", "--config", site.file)
         assert REJECTED in await site.problem_at_start(path=site.backup_image)
 
+    @pytest.mark.slow(after=2)
     @pytest.mark.parametrize("key", ["image", "read_only"])
     async def test_record_of_an_older_version_counts_as_served_writable(self, site, key):
         await site.serve_backup_as_earlier_releases_did(read_only=key == "read_only")
@@ -201,11 +206,13 @@ class TestAlreadyServed:
             records["data"] = records["data"].without(key)
         assert not await site.problem_at_start(path=site.backup_image)
 
+    @pytest.mark.slow(after=1)
     async def test_image_of_a_copy_is_served_writable(self, site):
         copy = shutil.copytree(site.backup_image.parents[1], site.directory / "copy")
         assert not await site.problem_at_start(path=copy / "config.disks" / site.backup_image.name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["vhdx"], indirect=True)
 @pytest.mark.usefixtures("unchanged_backup")
 async def test_child_of_a_backup_is_served_writable(site):

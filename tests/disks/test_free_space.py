@@ -42,6 +42,7 @@ def unit():
     return unit
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("space_warning", "allocated_mib", "available_mib", "warned"),
     [
@@ -59,6 +60,7 @@ def test_hosts_are_warned_only_if_the_disk_can_run_out_of_space(
     assert unit.attentions.pending.get(ONE, []) == (LOW if warned else [])
 
 
+@pytest.mark.slow
 def test_space_is_probed_more_often_while_hosts_fill_the_disk(unit):
     space = FreeSpace(unit)
     space.found(config(), 20 * MIB, 0)
@@ -70,6 +72,7 @@ def test_space_is_probed_more_often_while_hosts_fill_the_disk(unit):
     assert not space.runs_low  # no writes since the last probe
 
 
+@pytest.mark.slow
 def test_fixed_disk_with_a_snapshot_warns_the_operator_but_not_the_hosts(unit):
     unit.store.capabilities = replace(unit.store.capabilities, stays_thick=True)
     unit.take_store(unit.store, unit.settings)

@@ -28,6 +28,7 @@ def route_in(status):
     return disk["io_route"], " ".join(disk["io_fallbacks"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "disk",
     [{"path": "a.img"}, {"path": "a.vhdx"}, {"path": "a.img", "discard_on_exit": True}],

@@ -175,6 +175,7 @@ async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypa
         assert await chain.read() == DATA
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_visible", "options"), [(True, ["--json"]), (False, [])])
 async def test_stop_does_not_ask_a_script(tmp_path, monkeypatch, is_visible, options):
     monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
@@ -248,6 +249,7 @@ class FailingPath:
         raise OSError(self._code, os.strerror(self._code))
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("code", "is_disconnected"), [(errno.EHOSTDOWN, False), (errno.EIO, True)])
 async def test_reconnecting_share_is_not_a_disconnected_drive(
     tmp_path, monkeypatch, code, is_disconnected
@@ -262,6 +264,7 @@ async def test_reconnecting_share_is_not_a_disconnected_drive(
         assert ("disconnected" in str(await chain.alerts())) == is_disconnected
 
 
+@pytest.mark.slow
 async def test_alert_stays_while_a_lost_file_cannot_be_examined(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     async with chain.served():

@@ -138,6 +138,7 @@ class TestTable:
 
 @pytest.mark.parametrize("name", NUMBERS)
 class TestNumbers:
+    @pytest.mark.slow(after=1)
     @given(data=st.data())
     def test_result_is_the_first_supported_value(self, name, data):
         function, _, lowest, highest = NUMBERS[name]
@@ -334,6 +335,7 @@ class TestFinish:
         running.finish()
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

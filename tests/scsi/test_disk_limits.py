@@ -113,6 +113,7 @@ def open_kind(tmp_path):
         store.close_blocking()
 
 
+@pytest.mark.slow(after=34)
 @pytest.mark.usefixtures("holes")
 @pytest.mark.parametrize("discards", [False, True])
 @pytest.mark.parametrize(

@@ -57,6 +57,7 @@ async def _finish(outcome):
     return outcome if isinstance(outcome, Result) else await outcome
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("handler", HANDLERS, ids=lambda handler: handler.__name__)
 @given(cdb=st.binary(min_size=16, max_size=16), data_out=st.binary(max_size=64))
 def test_random_input_gives_a_result_or_sense_data(handler, cdb, data_out):

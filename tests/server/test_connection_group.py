@@ -41,6 +41,7 @@ async def test_a_session_has_one_connection_by_default(tmp_path):
         assert refused.value.status == LoginStatus.TOO_MANY_CONNECTIONS
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("cid", [1, 2])
 @pytest.mark.parametrize(
     ("rule", "status"),

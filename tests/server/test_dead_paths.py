@@ -205,6 +205,7 @@ async def test_read_that_arrives_during_a_pause_succeeds(tmp_path, monkeypatch, 
         assert await write(peer, 0, b"n") == Status.GOOD
 
 
+@pytest.mark.slow
 async def test_new_connection_clears_the_doubt_about_a_path(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         old = await live.log_in()

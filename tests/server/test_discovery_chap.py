@@ -88,6 +88,7 @@ async def test_discovery_secret_excludes_the_secrets_of_targets(tmp_path):
             assert (await denial(live, user))[0] == LoginStatus.AUTHENTICATION_FAILURE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["one", "finder"])
 async def test_alert_for_missing_mutual_chap_does_not_blame_the_secret(tmp_path, user):
     targets = {ONE: {"initiators": [INITIATOR], "chap": chap(tmp_path, "one")}}

@@ -88,6 +88,7 @@ async def test_the_login_timeout_ends_a_held_login(tmp_path):
         router.answer.set_result(None)  # too late to have any effect
 
 
+@pytest.mark.slow
 async def test_held_logins_are_evicted_for_new_connections(tmp_path):
     server = {"max_connections_per_address": 2}
     async with serving(config_of(tmp_path, server=server), tmp_path) as live:
@@ -113,6 +114,7 @@ async def test_held_login_is_forgotten_when_its_initiator_disconnects(tmp_path):
         assert not live.app.connections._held_logins._waiting
 
 
+@pytest.mark.slow
 async def test_denied_initiator_is_not_held(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"initiators": ["iqn.2026-11.example.test:one"]}})
     async with serving(config, tmp_path) as live:

@@ -59,6 +59,7 @@ async def test_hosts_take_another_path_if_another_server_has_the_disk(tmp_path):
             assert await read_error(await (await live.connect()).log_in()) == CAUSE_NOT_REPORTABLE
 
 
+@pytest.mark.slow
 async def test_hosts_do_not_wait_for_an_image_that_has_to_be_repaired(tmp_path):
     (tmp_path / "images").mkdir()
     (tmp_path / "images" / "a.vhdx").write_bytes(b"vhdxfile" + bytes(MIB))

@@ -37,6 +37,7 @@ async def first_byte(peer, lun=0):
     return (await peer.command(read_16(0, 1), read_bytes=BLOCK, lun=lun)).data[:1]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("function", ABORTS)
 @pytest.mark.parametrize("same_segment", [False, True])
 async def test_an_aborted_write_that_waits_for_its_cmd_sn_never_runs(live, function, same_segment):

@@ -32,6 +32,7 @@ def name(image):
     return f"{image.format.name.lower()} {image.kind.value} {image.block_bytes}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", STANDALONE, ids=name)
 async def test_a_new_image_is_a_disk_of_zeroes(tmp_path, image):
     path = tmp_path / f"disk{image.format.value}"

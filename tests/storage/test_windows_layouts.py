@@ -88,6 +88,7 @@ async def test_image_is_read_without_a_change_and_only_an_active_log_needs_repai
     assert image.path.stat().st_mtime_ns == modified_ns
 
 
+@pytest.mark.slow(after=2)
 @each_layout
 async def test_written_image_reopens_with_its_old_and_new_data(image):
     async with image.open() as disk:
@@ -96,6 +97,7 @@ async def test_written_image_reopens_with_its_old_and_new_data(image):
     assert await image.remedies() == []
 
 
+@pytest.mark.slow
 @each_layout
 async def test_expanded_image_keeps_its_data_and_has_zeroes_in_the_new_space(image):
     async with image.open() as disk:
@@ -105,6 +107,7 @@ async def test_expanded_image_keeps_its_data_and_has_zeroes_in_the_new_space(ima
     assert set(await image.remedies()) <= {Fix.COMPACT}  # a VHD's table moves to the end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dynamic.vhd"])
 @pytest.mark.parametrize("size_bytes", [GIB, 4 * GIB], ids=["fits the padding", "needs more"])
 async def test_padded_vhd_table_can_be_expanded_and_compacted(image, size_bytes):
@@ -117,6 +120,7 @@ async def test_padded_vhd_table_can_be_expanded_and_compacted(image, size_bytes)
     assert await image.remedies() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [UNREPLAYED, "dynamic.vhd", "dynamic.vhdx"])
 async def test_compaction_reclaims_the_first_block_after_a_trim(image):
     block_bytes = image.layout.block_bytes

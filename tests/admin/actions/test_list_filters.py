@@ -15,6 +15,7 @@ TARGETS = {
 }
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     ("options", "targets", "disks"),
     [

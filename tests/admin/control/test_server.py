@@ -312,6 +312,7 @@ def ask_or_return_error(directory):
         return {"error": str(error)}
 
 
+@pytest.mark.slow
 async def test_client_detects_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     """A slow request is not a sign of that, because the server still responds to others."""
     monkeypatch.setattr(client, "FROZEN_S", 0.02)

@@ -169,6 +169,7 @@ def test_disks_are_read_directly_without_a_server(tmp_path):
         pass
 
 
+@pytest.mark.slow
 async def test_changes_of_a_disk_that_discards_them_are_not_copied(tmp_path):
     disks = {"disk": {"path": "disk.img", "discard_on_exit": True}}
     (tmp_path / "disk.img").write_bytes(b"data" * (MIB // 4))
@@ -231,6 +232,7 @@ async def test_a_backup_survives_a_snapshot(tmp_path):
             assert await gate.read() == {"raw": DATA}
 
 
+@pytest.mark.slow
 async def test_disconnecting_ends_the_backup_immediately(tmp_path):
     """This holds even while the server waits for the disk. Until then, no other backup starts."""
     (tmp_path / "disk.img").write_bytes(DATA)

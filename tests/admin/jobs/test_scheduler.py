@@ -243,6 +243,7 @@ async def test_job_runs_on_time_after_the_clock_was_set(server):
     assert server.runs == ["a 01-02 03:00 CET", "a 02-01 12:00 CET"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("verify", "days"),
     [("always", [*range(2, 32)]), ("weekly", [2, 9, 16, 23, 30]), ("monthly", [2, 30])],

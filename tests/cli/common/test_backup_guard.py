@@ -130,6 +130,7 @@ def test_other_config_may_only_read_a_backup(backup, no_server, tmp_path):
     assert REJECTED in run("serve", config, status=1)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "record",
     [
@@ -146,6 +147,7 @@ def test_record_of_a_disk_that_is_not_served_writable_is_no_excuse(backup, tmp_p
     assert REJECTED in run("disk", "resize", "a", "8MiB", "--config", config, status=1)
 
 
+@pytest.mark.slow
 def test_python_api_does_not_serve_the_config_of_a_backup(backup):
     make_writable(backup)
     before = files_in(backup)

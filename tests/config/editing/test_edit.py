@@ -130,6 +130,7 @@ name = "*"
 """
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("blank", ["\n", ""])
 @pytest.mark.parametrize(
     "edit",

@@ -81,6 +81,7 @@ def documented_defaults():
             yield section, key, default
 
 
+@pytest.mark.slow
 def test_each_default_in_the_reference_is_accepted_and_changes_nothing(tmp_path):
     file, defaults = tmp_path / "config.toml", [*documented_defaults()]
     assert {section for section, _, _ in defaults} == TABLES.keys()

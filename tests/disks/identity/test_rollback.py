@@ -81,6 +81,7 @@ async def test_rollback_does_not_check_a_parent_whose_record_cannot_be_reverted(
         assert not stored(live)["a"]["read_only"]
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     "tried",
     [

@@ -118,6 +118,7 @@ class TestLogin:
 
 
 class TestCommands:
+    @pytest.mark.slow(after=1)
     @CHUNKS
     @pytest.mark.parametrize("immediate_data", [True, False])
     @pytest.mark.parametrize("initial_r2t", [True, False])

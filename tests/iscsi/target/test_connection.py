@@ -292,6 +292,7 @@ def _order(pdu):
 
 
 class TestDelivery:
+    @pytest.mark.slow(after=1)
     @pytest.mark.parametrize("keys", [[], DIGESTS])
     @pytest.mark.parametrize("step", [1, 3, 47, 48, 49, 500])
     def test_small_fragments_give_the_same_responses(self, keys, step):

@@ -91,6 +91,7 @@ def prepared(phase):
     return peer
 
 
+@pytest.mark.slow(after=1)
 @PHASES
 @given(data=st.binary(max_size=400), chunk=st.integers(1, 400))
 def test_random_bytes_get_only_well_formed_responses(phase, data, chunk):

@@ -78,6 +78,7 @@ async def test_denied_logins_are_listed_until_the_initiator_logs_in(tmp_path):
         assert refused(live) == [unknown, without_secret]
 
 
+@pytest.mark.slow
 async def test_login_to_one_target_keeps_the_denial_at_another(tmp_path):
     """This holds in either order."""
     targets = {TARGET: {}, OTHER: {"initiators": [UNKNOWN]}}

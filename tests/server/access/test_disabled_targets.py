@@ -116,6 +116,7 @@ async def test_operations_open_a_released_image_only_while_they_run(tmp_path):
             assert store.size_bytes == 32 << 20
 
 
+@pytest.mark.slow
 async def test_target_cannot_be_enabled_while_another_program_uses_its_image(tmp_path):
     async with serving(configure(tmp_path, enabled=False), tmp_path) as live:
         live.allowed_error = "reload_failed"
@@ -127,6 +128,7 @@ async def test_target_cannot_be_enabled_while_another_program_uses_its_image(tmp
         await live.log_in()
 
 
+@pytest.mark.slow
 async def test_disabling_keeps_a_deleted_image_open(tmp_path):
     """The open file is the only copy of its data."""
     async with serving(configure(tmp_path, enabled=True), tmp_path) as live:
@@ -137,6 +139,7 @@ async def test_disabling_keeps_a_deleted_image_open(tmp_path):
         assert live.app._units["disk"].store.is_ready
 
 
+@pytest.mark.slow
 async def test_image_that_was_expanded_meanwhile_is_served_with_its_new_size(tmp_path):
     async with serving(configure(tmp_path, enabled=False), tmp_path) as live:
         async with open_image(tmp_path / "disk.vhdx", read_only=False) as store:

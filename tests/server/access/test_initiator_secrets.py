@@ -50,6 +50,7 @@ async def log_in(live, name, user, *, mutual=False):
         pass
 
 
+@pytest.mark.slow
 async def test_each_initiator_needs_its_own_secret(folder):
     target = {"chap": chap("all"), "initiators": RULES}
     async with serving(config_of(folder, disks=DISKS, targets={TARGET: target}), folder) as live:
@@ -61,6 +62,7 @@ async def test_each_initiator_needs_its_own_secret(folder):
                 await log_in(live, name, user)
 
 
+@pytest.mark.slow
 async def test_other_initiators_need_no_secret_if_the_target_has_none(folder):
     config = config_of(folder, disks=DISKS, targets={TARGET: {"initiators": RULES}})
     async with serving(config, folder) as live:
@@ -69,6 +71,7 @@ async def test_other_initiators_need_no_secret_if_the_target_has_none(folder):
             await log_in(live, TWO, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["one", None])
 async def test_login_event_keeps_its_released_format(folder, user):
     """This includes the order of the keys, in both log formats."""

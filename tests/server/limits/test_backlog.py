@@ -10,6 +10,7 @@ from tests.support.servers.live import config_of, serving
 COMPLETE, NO_SUCH_TASK = 0, 1
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("function", [TaskManagement.ABORT_TASK, TaskManagement.ABORT_TASK_SET])
 async def test_a_command_that_waits_for_memory_can_be_aborted(tmp_path, monkeypatch, function):
     """It is not executed, and later commands are."""

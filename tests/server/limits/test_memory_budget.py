@@ -107,6 +107,7 @@ def test_a_closed_connection_leaves_the_queue():
     assert not budget.short
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(20))
 def test_all_commands_finish_and_all_memory_is_returned(seed):
     """Clients begin and end commands in random order."""
@@ -150,6 +151,7 @@ def test_default_limit_is_half_the_memory_within_bounds():
     assert default_limit_bytes(64 * MIB) == MIN_MEMORY_LIMIT_BYTES
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("host_mib", "settings", "needed_mib"),
     [
@@ -189,6 +191,7 @@ def test_exceeding_the_budget_is_a_peak():
     assert not budget.is_past_peak()
 
 
+@pytest.mark.slow
 async def test_protocol_error_frees_a_write_without_a_garbage_collection(tmp_path):
     """The budget no longer counts its data, so repeating the error would exceed the limit."""
     data = bytes(MIB)

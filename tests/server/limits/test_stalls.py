@@ -128,6 +128,7 @@ async def test_node_that_withholds_data_has_stalled_although_other_writes_contin
     assert reasons == [None, None, None, CloseReason.DATA_MISSING]
 
 
+@pytest.mark.slow
 async def test_write_data_does_not_extend_the_timer_of_a_cmdsn_gap(node):
     for _ in range(4):
         await node.begin_write()

@@ -30,6 +30,7 @@ async def test_a_command_does_not_wait_for_many_logins(tmp_path):
         await asyncio.gather(*map(logged_in, peers))
 
 
+@pytest.mark.slow
 async def test_waiting_connections_can_be_closed(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peers = [await live.connect() for _ in range(CONNECTIONS)]
@@ -51,6 +52,7 @@ async def test_time_slices_shorten_after_a_long_round(monkeypatch):
     assert not shared.are_short(0.0)
 
 
+@pytest.mark.slow
 async def test_short_time_slices_finish_all_commands(tmp_path, monkeypatch):
     monkeypatch.setattr(time_slices, "ROUND_S", -1.0)
     monkeypatch.setattr(time_slices, "SHORT_SLICE_S", 0.0)

@@ -34,6 +34,7 @@ def failed_commands(live):
     return [row for row in rows if row["command"] != "TEST UNIT READY"]
 
 
+@pytest.mark.slow
 async def test_rejected_command_is_described_and_raises_no_alert(live):
     peer = await live.log_in(initiator=NODE_1)
     problems = live.app.status.report()["problems"]

@@ -61,6 +61,7 @@ def drain(ours, theirs, buffers):
     return bytes(received)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("count", "longest"), [(1, 0), (1, 1), (3, 2_000_000), (64, 70_000), (3 * IOV_MAX + 7, 900)]
 )

@@ -91,6 +91,7 @@ async def test_each_step_gets_a_bar_although_a_status_request_fails(tmp_path, mo
     assert display.open_bars == 0
 
 
+@pytest.mark.slow
 async def test_snapshot_job_shows_its_merge(tmp_path, monkeypatch, display):
     titles, merge = [], LiveDeletion.run
 

@@ -125,6 +125,7 @@ async def test_unusable_destination_needs_force_and_then_fails_its_job(tmp_path)
         assert not await alerts_of(config)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "words",
     [

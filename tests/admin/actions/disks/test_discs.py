@@ -195,6 +195,7 @@ async def test_drives_share_a_disc_and_leave_no_detached_image(tmp_path, file):
     assert json.loads((await succeeds("disk", "list", file, "--json")).stdout)["detached"] == []
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "words",
     [

@@ -24,6 +24,7 @@ async def warnings_of(directory, command, stdin=SECRET):
     return (await change(directory / "config.toml", *command.split(), stdin=stdin))["warnings"]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("command", ["deny node1", OWN_SECRET])
 async def test_short_name_of_an_unused_entry_warns_with_the_full_name(tmp_path, command):
     config_with(tmp_path, SHORT, REAL, f"{SHORT}0.corp.example")

@@ -121,6 +121,7 @@ async def test_initiators_that_stay_keep_their_settings_and_order(tmp_path):
     assert (await change(file, *CHANGE, "--deny-all"))["target_info"]["initiators"] == []
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "text",
     [

@@ -231,6 +231,7 @@ async def test_a_hung_file_among_many_is_waited_for_once(simulation, timer_s):
     assert all(drive.waits > 0.7 * rounds for drive in others)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("timer_s", [0.0, COARSE_TIMER_S])
 @pytest.mark.parametrize("files", [1, 20])
 @pytest.mark.parametrize("call_s", [60e-6, 0.005], ids=["in time", "missed"])

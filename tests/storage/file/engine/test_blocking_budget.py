@@ -149,6 +149,7 @@ def test_waits_for_the_interpreter_lock_do_not_count(machine):
     assert not budget.wary
 
 
+@pytest.mark.slow
 def test_pause_never_shrinks_and_is_bounded(budget, machine):
     budget.attempt(machine.takes(3600.0))
     budget.threaded_call(0.03)
