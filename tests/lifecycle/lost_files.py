@@ -50,7 +50,9 @@ class Endangered(Simulation):
     async def check(self, runs: Sequence[Run] = (), view: View | None = None) -> None:
         self.view = view or await self.lab.view()
         self.runs += runs
-        for one in filter(_may_have_given_up_data, runs):
+        # A restore that succeeds next to a detach has come first, whichever was started first.
+        detach_last = sorted(runs, key=lambda one: one.action == "detach")
+        for one in filter(_may_have_given_up_data, detach_last):
             self._give_up(one)
         for name, files in self.lost.items():
             await self._require_data(name)
