@@ -17,7 +17,7 @@ from time import monotonic
 # requests to the drive, each of which may have to wait for such a flush.
 FLUSH_S = 0.125
 # A plain copy leaves the drive to other disks between its flushes, so a commit rarely waits for two
-# of them. With flushes as short as `FLUSH_S`, it would take over a tenth longer on an SSD.
+# of them. With flushes as short as `FLUSH_S`, it would take up to a tenth longer on an SSD.
 COPY_FLUSH_S = 0.25
 SEEK_BYTES = 512 << 10  # about what a hard disk could have written during a seek
 MIN_COST_BYTES = 8 << 20  # smaller batches would not help a drive whose every flush is slow
