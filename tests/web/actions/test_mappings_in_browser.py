@@ -50,4 +50,4 @@ async def test_disk_is_created_without_a_target_and_then_mapped_and_unmapped(tmp
             await press(page, "Edit")
             await apply({"Name": "SQL Cluster 1", "IQN": NEW})
             await go_to(page, "Targets", "SQL Cluster 1")
-    assert load_config(file).targets[NEW].luns == {0: "data"}
+    assert load_config(file).targets[NEW].luns == {3: "data"}  # its previous LUN

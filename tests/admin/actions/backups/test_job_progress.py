@@ -144,8 +144,9 @@ def shown_until_exit(screen):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive(after=1)
-@pytest.mark.parametrize("release", ["c83fa647", None, "756d7015"])
+@pytest.mark.parametrize("release", ["c83fa647", None, "79b5e216"])
 def test_terminal_shows_the_step_and_ctrl_c_leaves_the_job_running(tmp_path, release):
+    """Releases before 79b5e216 lack the lock with which this test holds up the job."""
     file, folder = tmp_path / "config.toml", tmp_path / "backups"
     source = release and source_of(release)
     with server_process.serving(server_process.Setup(DISKS), tmp_path, source=source) as server:
