@@ -50,9 +50,11 @@ class Endangered(Simulation):
     async def check(self, runs: Sequence[Run] = (), view: View | None = None) -> None:
         self.view = view or await self.lab.view()
         self.runs += runs
-        # A restore that succeeds next to a detach has come first, whichever was started first.
-        detach_last = sorted(runs, key=lambda one: one.action == "detach")
-        for one in filter(_may_have_given_up_data, detach_last):
+        # A detached disk cannot be restored to a snapshot, so if that has succeeded, it has
+        # preceded a concurrent detach.
+        restores = [one for one in runs if one.action == "restore" and one.succeeded]
+        others = [one for one in runs if one not in restores]
+        for one in filter(_may_have_given_up_data, [*restores, *others]):
             self._give_up(one)
         for name, files in self.lost.items():
             await self._require_data(name)
