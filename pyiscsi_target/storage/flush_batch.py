@@ -16,8 +16,8 @@ from time import monotonic
 # How long one flush should take. It is short because a commit on another disk sends several
 # requests to the drive, each of which may have to wait for such a flush.
 FLUSH_S = 0.125
-# A plain copy leaves the drive to other disks between its flushes, so a commit rarely waits for two
-# of them. With flushes as short as `FLUSH_S`, it would take up to a tenth longer on an SSD.
+# How long one flush of a sequential copy to a new file should take. The drive serves other disks
+# between two such flushes, so they can be longer, which saves time on an SSD.
 COPY_FLUSH_S = 0.25
 SEEK_BYTES = 512 << 10  # about what a hard disk could have written during a seek
 MIN_COST_BYTES = 8 << 20  # smaller batches would not help a drive whose every flush is slow

@@ -112,7 +112,7 @@ async def test_snapshot_job_shows_its_merge(tmp_path, monkeypatch, display):
 
 @contextmanager
 def on_terminal(*arguments):
-    """Run a command whose standard error is a terminal. Yields it and that terminal."""
+    """Run a command whose standard error is a terminal. Yields the process and the terminal."""
     controller, terminal = os.openpty()
     command = [sys.executable, "-m", "pyiscsi_target", *arguments]
     environment = {**os.environ, "TERM": "xterm"}
