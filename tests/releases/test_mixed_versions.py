@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "c83fa647"
+PREVIOUS = "6af8e314"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -96,7 +96,8 @@ COMMANDS = {
     "f119708f": ["disk rescue --config config.toml"],
     "07cf4d9c": ["disk delete-snapshot four vhdx --dry-run --config config.toml"],
     "f622c3bc": ["disk delete-snapshot four vhdx --config config.toml"],
-    PREVIOUS: ["disk change config.toml raw --reset max_iops"],
+    "c83fa647": ["disk change config.toml raw --reset max_iops"],
+    PREVIOUS: ["disk snapshots --json --config config.toml"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
