@@ -186,6 +186,9 @@ class ServedDisk:
         set_drive(self, self.backend.drive)
         self._record_probe(ProbeResult(store.size_bytes))
         self.unit.take_store(self.tracker.attach(store), settings_of(self.config, store))
+        # Only files and block devices use the page cache, and an overlay is never flushed.
+        if self.path is not None and not store.capabilities.volatile:
+            self.unit.tasks.write_back.start(self.unit.flush_in_background)
         if self.why_not_ready is not None:
             self.why_not_ready = self.missing_parent = None
             log_event(_log, logging.WARNING, "disk_back", disk=self.name)
@@ -425,6 +428,7 @@ class ServedDisk:
         self, change: Callable[[Locks], object], locks: Locks, keeps_content: bool
     ) -> None:
         await self.stop_opening()
+        await self.unit.tasks.write_back.stop()
         before_bytes = self.unit.store.size_bytes
         is_size_outdated = size_mismatch(self.config, before_bytes) is not None
         try:
@@ -550,6 +554,7 @@ class ServedDisk:
         set_drive(self, None)
         self.unit.ranges.tokens.revoke_all()
         if store is not None:
+            await self.unit.tasks.write_back.stop()
             try:
                 async with self._closing(store):
                     await self.tracker.close(self.backend, store)

@@ -204,6 +204,15 @@ class LogicalUnit:
             information = error.offset_bytes // self.block_size
         return ScsiError(sense_key, asc, information=information)
 
+    async def flush_in_background(self) -> None:
+        """Flush the store for the write-back limit. A failure is logged, and then raised."""
+        if self.store.is_ready:
+            try:
+                await self.store.flush()
+            except StorageError as error:
+                self.monitor.store_failed(error, writing=True)
+                raise
+
     # Readiness
 
     @property

@@ -2,9 +2,9 @@
 
 A copy proceeds in pieces, each of which is a read of one disk followed by a write of the other.
 Both are subject to everything that applies to the requesting initiator's own reads and writes:
-reservations, quiesces, write protection, rate limits and injected faults. To that end, a copy has a
-task on each disk for as long as it runs (`_Side`). Aborting that task, or taking the disk away from
-the initiator, ends the copy.
+reservations, quiesces, write protection, rate limits, the write-back limit and injected faults. To
+that end, a copy has a task on each disk for as long as it runs (`_Side`). Aborting that task, or
+taking the disk away from the initiator, ends the copy.
 
 While a copy waits for one disk, it does not use the other. Otherwise two copies in opposite
 directions could deadlock, and a disk that hangs would delay a PREEMPT or a reload of another one.
@@ -15,7 +15,7 @@ change (`_Destination`). It is attempted only if the destination would not have 
 """
 
 import struct
-from asyncio import sleep
+from asyncio import get_running_loop, sleep
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,10 +28,12 @@ from ...util.rounding import div_round_up
 from .. import limits
 from ..logical_unit import LogicalUnit, units_of
 from ..reservations import Access
+from ..scheduling.queue_slots import stop_waiting
+from ..scheduling.write_back import Change
 from ..sense import Asc, ScsiError, SenseKey, StatusError
 from ..task import PART_OF_COPY, CopyResult, Nexus, Outcome, Result, Task, TaskAborted, fresh_buffer
 from .admission import run_later
-from .read_write import decode_extent, flush
+from .read_write import decode_extent, flush, write
 from .row import BEFORE_ATTENTION, CommandRow
 
 PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # how much a copy holds in memory at a time
@@ -110,6 +112,8 @@ async def copy(
         offset = what.length_bytes - done - length if backwards else done
         await pieces.acquire(writer)
         try:
+            if not await writer.wait_for_room(deadline_s):
+                return 0
             copied = await _copy_piece(reader, writer, offset, length, before_read, by_store)
         finally:
             pieces.release(writer)
@@ -130,10 +134,14 @@ async def zero(
         length = min(length_bytes - done, limit_bytes)
 
         async def work() -> None:
-            await (lu.store.deallocate if lu.thin else lu.store.write_zeroes)(
-                to_bytes + done, length
-            )
+            if lu.thin:
+                await lu.store.deallocate(to_bytes + done, length)
+            else:
+                await lu.store.write_zeroes(to_bytes + done, length)
+                lu.tasks.write_back.add(to_bytes + done, length, Change.ZEROES)
 
+        if not (lu.thin or await writer.wait_for_room(deadline_s)):
+            return 0
         await writer.do(done, length, work)
         return length
 
@@ -208,12 +216,9 @@ async def _copy_piece(
             data = fresh_buffer(min(length, PIECE_BYTES))
             await source.store.read(from_bytes, data)
 
-    async def write() -> None:
-        await destination.store.write(to_bytes, [data])
-
     await reader.do(offset, length, read)
     if data:
-        await writer.do(offset, len(data), write)
+        await writer.do(offset, len(data), lambda: write(destination, to_bytes, [data]))
     destination.statistics.copied_bytes += copied or len(data)
     return copied or len(data)
 
@@ -238,6 +243,21 @@ class _Side(Task):
         size, start = self.lu.block_size, self.first_byte + offset
         lba = start // size
         self.cdb = _encode(self.row.opcode, lba, div_round_up(start + length, size) - lba)
+
+    async def wait_for_room(self, deadline_s: float) -> bool:
+        """Wait until the write-back limit allows a piece. Return False at the deadline.
+
+        The piece holds no room, or a source that hangs would delay the destination's other writes.
+        Raises TaskAborted.
+        """
+        write_back = self.lu.tasks.write_back
+        if write_back.has_room or deadline_s == inf:
+            return await write_back.acquire(self, 0)
+        timer = get_running_loop().call_later(deadline_s - monotonic(), stop_waiting, self)
+        try:
+            return await write_back.acquire(self, 0)
+        finally:
+            timer.cancel()
 
     async def do(self, offset: int, length: int, work: Callable[[], Awaitable[None]]) -> None:
         """Admit a READ or WRITE of a part of the copied range, and then run `work` as its I/O.
@@ -320,6 +340,7 @@ class _Destination(FilterStore):
 
     async def write_zeroes(self, offset_bytes: int, length_bytes: int) -> None:
         await self._change(lambda *at: self.inner.write_zeroes(*at), offset_bytes, length_bytes)
+        self._writer.lu.tasks.write_back.add(offset_bytes, length_bytes, Change.ZEROES)
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
         copied = 0
@@ -329,6 +350,7 @@ class _Destination(FilterStore):
             copied = await self.inner.receive(fd, from_bytes, offset_bytes, length_bytes)
 
         await self._change(receive, offset_bytes, length_bytes)
+        self._writer.lu.tasks.write_back.add(offset_bytes, copied, Change.KERNEL_COPY)
         return copied
 
     async def _change(

@@ -10,7 +10,9 @@ from collections.abc import Iterator, Sequence
 from time import monotonic
 
 from ...storage.base import StorageError
+from ...storage.blocks.buffers import all_zero
 from ..logical_unit import LogicalUnit
+from ..scheduling.write_back import Change
 from ..sense import Asc, ScsiError, SenseKey, invalid_cdb_field, wrong_data_out_length
 from ..task import Buffer, Outcome, Result, Task, fresh_buffer
 
@@ -135,7 +137,8 @@ async def _read_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: i
 async def flush(lu: LogicalUnit) -> None:
     """Flush the store. A failure is reported as a write error, whatever the command is."""
     try:
-        await lu.store.flush()
+        with lu.tasks.write_back.flushing():
+            await lu.store.flush()
     except StorageError as error:
         raise lu.storage_failure(error, writing=True) from error
 
@@ -210,7 +213,7 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
     statistics.write_commands += 1
     statistics.write_bytes += length
     must_wait = is_durable(lu, fua) or lu.ranges.conflicts(lba, lba + blocks, True)
-    if not must_wait and (not data or lu.store.write_now(lba * size, data)):
+    if not must_wait and (not data or write_now(lu, lba * size, data)):
         return Result(0, None, b"", length)
     return _write_later(lu, task, lba, blocks, fua)
 
@@ -220,8 +223,27 @@ async def _write_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: 
     async with lu.ranges.hold(task, lba, lba + blocks):
         data = whole_blocks(task.data_out, length, lu.block_size)
         if data:
-            await lu.store.write(lba * lu.block_size, data, durable=is_durable(lu, fua))
+            await write(lu, lba * lu.block_size, data, durable=is_durable(lu, fua))
     return Result(data_out_length=length)
+
+
+def write_now(lu: LogicalUnit, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+    """Call the store's `write_now`, and count the data for the write-back limit."""
+    is_written = lu.store.write_now(offset_bytes, data)
+    if is_written:
+        lu.tasks.write_back.add(offset_bytes, sum(map(len, data)))
+    return is_written
+
+
+async def write(
+    lu: LogicalUnit, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
+) -> None:
+    """Call the store's `write`, and count the data for the write-back limit."""
+    await lu.store.write(offset_bytes, data, durable=durable)
+    write_back, length_bytes = lu.tasks.write_back, sum(map(len, data))
+    if not durable and length_bytes >= write_back.min_bytes:
+        # Images drop zeroes for blocks that they have not allocated.
+        write_back.add(offset_bytes, length_bytes, Change.ZEROES if all_zero(data) else Change.DATA)
 
 
 def is_durable(lu: LogicalUnit, fua: int) -> bool:

@@ -29,6 +29,7 @@ IN_PARTS = 0x20  # a long command, which runs in parts (`TaskSet.part`)
 THIN_ONLY = 0x10  # only thin disks (LBPME=1) support the command
 COPY_ONLY = 0x40  # only disks with copy offload support the command
 ODX_ONLY = 0x80  # only disks with ODX support the command
+WRITE_BACK = 0x100  # the command may leave dirty data (`admission.write_back_bytes`)
 
 _OPERATIONS = {Access.READS: "read", Access.WRITES: "write"}
 

@@ -15,6 +15,7 @@ next three groups, and RUNNING in the last. An abort ends every wait, except tha
       an injected fault            the latency or the fault ends      fault_injection
       the initiator's rate limit   the limit's timer fires            rate_limits
       the disk's rate limit        the limit's timer fires            rate_limits
+      room for write-back data     the previous batch is flushed      write_back
 
     Is it blocked?
       a quiesce                    the quiesce ends                   task_set

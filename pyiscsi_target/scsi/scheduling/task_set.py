@@ -21,6 +21,7 @@ from ..sense import ReservationConflict
 from ..task import PART_OF_COPY, Nexus, Task, TaskAborted, TaskAttribute, TaskState
 from .queue_slots import Slots, SlotsByKind, stop_waiting
 from .slow_path import Reason, SlowPath
+from .write_back import WriteBack
 
 QUIESCE_TIMEOUT_S = 15.0  # initiators time out a command after 30 s (Linux) or 60 s (Windows)
 IO_IN_PROGRESS = "still has I/O in progress; try again when its storage responds"
@@ -78,12 +79,14 @@ class TaskSet:
         "slots",
         "slow_path",
         "unfinished",
+        "write_back",
     )
 
     def __init__(self) -> None:
         self.unfinished: dict[Task, None] = {}  # in order of arrival
         self.slow_path = SlowPath()
         self.slots = SlotsByKind()  # for the tasks that use the store, except long commands
+        self.write_back = WriteBack()
         self.copied_pieces = Slots(4)  # for copies that hold data in memory for this disk
         # One slot for the parts of long commands that read, and one for those that write.
         self._parts = Slots(1), Slots(1)
@@ -118,6 +121,8 @@ class TaskSet:
     def finish(self, task: Task) -> None:
         """Remove a task that has ended, if it is in the set."""
         task.state = _DONE
+        if task in self.write_back.admitted:
+            self.write_back.release(task)
         if task not in self.unfinished:
             return
         del self.unfinished[task]
@@ -171,6 +176,7 @@ class TaskSet:
     async def wait_until_unblocked(self, task: Task) -> None:
         """Wait until the task may run, and mark it as RUNNING. Raises TaskAborted."""
         while not task.aborted and self.is_blocked(task):
+            self.write_back.release(task)  # the task that blocks this one may need the room
             await self.wait_for_change(task)
         if task.aborted:
             raise TaskAborted
@@ -246,12 +252,13 @@ class TaskSet:
     async def quiesce(self) -> AsyncIterator[None]:
         """Quiesce the disk during the block: wait for its running tasks, and block all others.
 
-        Raises TimeoutError, and resumes the disk, if the running tasks take so long that initiators
-        would time out.
+        This also waits for a background flush. Raises TimeoutError, and resumes the disk, if the
+        wait is so long that initiators would time out.
         """
         with self.paused():
             async with timeout(QUIESCE_TIMEOUT_S):
                 await self.stopped(list(self.running()))
+                await self.write_back.wait_until_idle()
             yield
 
     @contextmanager
@@ -264,11 +271,13 @@ class TaskSet:
         quiesce = object()
         self.quiesces += 1
         self.slow_path.require(Reason.QUIESCE, quiesce)
+        self.write_back.set_paused(True)
         try:
             yield
         finally:
             self.quiesces -= 1
             self.slow_path.release(Reason.QUIESCE, quiesce)
+            self.write_back.set_paused(self.quiesces > 0)
             self.wake()
 
     # Stale and outdated writes
@@ -354,9 +363,12 @@ class TaskSet:
         return (task for task in self.unfinished if not task.aborted)
 
     def oldest_s(self) -> float | None:
-        """Return the start time of the oldest task that the store is working on."""
+        """Return the start time of the store's oldest task or background flush."""
         all_slots = *self.slots.values(), *self._parts
-        return min((at_s for slots in all_slots for at_s in slots.taken.values()), default=None)
+        times_s = [at_s for slots in all_slots for at_s in slots.taken.values()]
+        if self.write_back.flushing_since_s is not None:
+            times_s.append(self.write_back.flushing_since_s)
+        return min(times_s, default=None)
 
     async def ended(self, tasks: Iterable[Task]) -> None:
         """Wait until all these tasks have ended."""

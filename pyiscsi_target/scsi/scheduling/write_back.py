@@ -1,0 +1,213 @@
+"""Limits a disk's write-back data to what its drive writes in a few seconds.
+
+The page cache accepts in seconds what a hard disk or a flash drive needs minutes to write, so the
+next flush could take longer than initiators wait. Dirty data is therefore counted in *batches*. A
+full batch is flushed in the background. If the next one fills up before that flush has ended,
+further writes wait, as QUEUED tasks.
+
+A batch has two limits: its bytes, and the *regions* that it touches, each of which costs a hard
+disk one seek. Both start small, and follow what the drive has been seen to write.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from enum import IntEnum
+from math import inf
+from time import monotonic
+
+from ...storage.base import StorageError
+from ..task import Task, TaskAborted
+from .queue_slots import RoundRobinQueue
+
+BATCH_S = 2.0  # how long the drive may take for one batch; an initiator's flush waits for two
+PAGE_BYTES, REGION_PAGES = 4096, 256
+MIN_REGIONS, MIN_BYTES = 32, 8 << 20
+# A cheap SSD can slow down to 35 MB/s without warning. Two such batches then take 30 s.
+MAX_BYTES = 512 << 20
+MAX_GROWTH = 16  # of the limits in one step, because a small batch says little about a drive
+# A drive that has written this many regions at this rate is an SSD, and its small writes are not
+# counted. Its large ones are, because a cheap SSD slows down once its own cache is full.
+SSD_REGIONS, SSD_REGIONS_PER_S = 512, 4000
+SMALL_WRITE_BYTES = 64 << 10
+
+
+class Change(IntEnum):
+    """The kinds of change, each of which has its own batch.
+
+    Some stores zero or copy a range without writing it. That must not make their drive look fast.
+    """
+
+    DATA = 0
+    ZEROES = 1
+    KERNEL_COPY = 2
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The dirty data of one kind of change since the last flush began."""
+
+    max_regions: float = MIN_REGIONS
+    max_bytes: float = MIN_BYTES
+    regions: dict[int, int] = field(default_factory=dict)  # each with a bit for each dirty page
+    size_bytes: int = 0  # a page that is rewritten counts once
+    began_s: float = 0.0  # the time of the first write
+
+    def add(self, offset_bytes: int, length_bytes: int) -> None:
+        if not self.regions:
+            self.began_s = monotonic()
+        page, end = offset_bytes // PAGE_BYTES, -(-(offset_bytes + length_bytes) // PAGE_BYTES)
+        while page < end:
+            region, first = divmod(page, REGION_PAGES)
+            count = min(end - page, REGION_PAGES - first)
+            before = self.regions.get(region, 0)
+            self.regions[region] = after = before | ((1 << count) - 1) << first
+            self.size_bytes += (after ^ before).bit_count() * PAGE_BYTES
+            page += count
+
+    @property
+    def fill(self) -> float:
+        """How full the batch is. It is full at 1."""
+        return max(len(self.regions) / self.max_regions, self.size_bytes / self.max_bytes)
+
+    def adapt(self, flushed: "_Batch", flush_s: float, ended_s: float) -> None:
+        """Set the limits by how long the flush of an earlier batch took."""
+        if flush_s > BATCH_S:
+            self.max_regions, self.max_bytes = MIN_REGIONS, MIN_BYTES
+            scale = BATCH_S / flush_s
+        else:
+            # Measure from the first write, because the kernel may have written the batch back
+            # before its flush began.
+            scale = BATCH_S / max(ended_s - flushed.began_s, BATCH_S / MAX_GROWTH)
+        self.max_regions = max(self.max_regions, len(flushed.regions) * scale)
+        self.max_bytes = min(max(self.max_bytes, flushed.size_bytes * scale), MAX_BYTES)
+
+
+class WriteBack:
+    """The write-back limit of one disk. Nothing is limited until `start` is called.
+
+    A write that will leave dirty data calls `acquire`, and then `add` once the store has accepted
+    the data. It holds room in the batch until `release`.
+    """
+
+    def __init__(self) -> None:
+        self.min_bytes: float = inf  # shorter writes are neither counted nor delayed
+        self.has_room = True  # whether a write may start now
+        self.admitted: dict[Task, int] = {}  # the writes that hold room, with their bytes
+        self.flushing_since_s: float | None = None  # when the running background flush began
+        self._admitted_bytes = 0
+        self._batches = [_Batch() for _ in Change]
+        self._flushed_fills: list[float] = []  # of the batches whose flushes are running
+        self._flush: Callable[[], Awaitable[None]] | None = None
+        self._background: asyncio.Task[None] | None = None
+        self._is_paused = False
+        self._waiting = RoundRobinQueue()
+
+    def start(self, flush: Callable[[], Awaitable[None]]) -> None:
+        """Limit the writes to a store that has just been opened, and may be on another drive."""
+        self._flush, self.min_bytes = flush, 1
+        self._batches = [_Batch() for _ in Change]
+        self._update()
+
+    async def stop(self) -> None:
+        """End the limit, and wait until the store can be closed."""
+        self._flush, self.min_bytes = None, inf
+        self._update()
+        await self.wait_until_idle()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Set whether the disk is quiesced. No background flush starts while it is."""
+        self._is_paused = is_paused
+        self._update()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the running background flush, if any, has ended."""
+        if self._background is not None:
+            await asyncio.wait([self._background])
+
+    async def acquire(self, task: Task, length_bytes: int) -> bool:
+        """Wait until the batch has room, and take it. Raises TaskAborted.
+
+        Returns False if the wait was interrupted (`stop_waiting`).
+        """
+        if task.aborted:
+            raise TaskAborted
+        if not self.has_room:
+            return await self._waiting.wait(task, length_bytes)
+        self.take(task, length_bytes)
+        return True
+
+    def take(self, task: Task, length_bytes: int) -> None:
+        """Take room for a write without waiting."""
+        if length_bytes:
+            self.admitted[task] = length_bytes
+            self._admitted_bytes += length_bytes
+            batch = self._batches[Change.DATA]
+            if batch.size_bytes + self._admitted_bytes >= batch.max_bytes:
+                self.has_room = False
+
+    def release(self, task: Task) -> None:
+        """Give up the room that a task holds, if any."""
+        self._admitted_bytes -= self.admitted.pop(task, 0)
+        if not self.has_room:
+            self._update()
+
+    def add(self, offset_bytes: int, length_bytes: int, change: Change = Change.DATA) -> None:
+        """Count a change that the store has accepted, and has not made durable."""
+        if length_bytes >= self.min_bytes:
+            batch = self._batches[change]
+            batch.add(offset_bytes, length_bytes)
+            if batch.fill >= 1:
+                self._update()
+
+    @contextmanager
+    def flushing(self) -> Iterator[None]:
+        """Begin new batches for a flush in the block. If it succeeds, adapt their limits."""
+        flushed, fill, began_s = self._batches, self._fill(), monotonic()
+        self._batches = [_Batch(batch.max_regions, batch.max_bytes) for batch in flushed]
+        self._flushed_fills.append(fill)
+        self._update()
+        try:
+            yield
+            if self._flush is not None:
+                self._adapt(flushed, began_s, monotonic())
+        finally:
+            self._flushed_fills.remove(fill)
+            self._update()
+
+    def _adapt(self, flushed: list[_Batch], began_s: float, ended_s: float) -> None:
+        flush_s, data = ended_s - began_s, flushed[Change.DATA]
+        for batch, earlier in zip(self._batches, flushed, strict=True):
+            batch.adapt(earlier, flush_s, ended_s)
+        if flush_s > BATCH_S:
+            self.min_bytes = 1
+        elif len(data.regions) >= max(SSD_REGIONS, SSD_REGIONS_PER_S * (ended_s - data.began_s)):
+            self.min_bytes = SMALL_WRITE_BYTES
+
+    def _fill(self) -> float:
+        return 0.0 if self._flush is None else max(batch.fill for batch in self._batches)
+
+    def _update(self) -> None:
+        """Start a flush if one is due, and admit as many waiting writes as there is room for."""
+        is_full = self._fill() >= 1
+        if is_full and not (self._flushed_fills or self._background or self._is_paused):
+            self.flushing_since_s = monotonic()
+            self._background = asyncio.create_task(self._flush_in_background())
+        batch = self._batches[Change.DATA]
+        is_taken = batch.size_bytes + self._admitted_bytes >= batch.max_bytes
+        # Each flush of an initiator empties the batch, even while earlier ones are running.
+        is_behind = sum(self._flushed_fills[1:]) >= 1
+        self.has_room = self._flush is None or not (is_full or is_taken or is_behind)
+        while self.has_room and self._waiting.waiters:
+            self.take(*self._waiting.next())
+
+    async def _flush_in_background(self) -> None:
+        try:
+            # After an error, the initiator's next flush fails too (see `BackingStore.flush`).
+            if self._flush is not None:
+                with suppress(StorageError), self.flushing():
+                    await self._flush()
+        finally:
+            self._background = self.flushing_since_s = None
+            self._update()
