@@ -21,7 +21,10 @@ from ...storage.base import StorageError
 from ..task import Task, TaskAborted
 from .queue_slots import RoundRobinQueue
 
-BATCH_S = 2.0  # how long the drive may take for one batch; an initiator's flush waits for two
+# How long the flush of a batch should take. A commit to another disk on the same drive sends
+# several requests, each of which may have to wait for such a flush.
+FLUSH_S = 0.7
+SLOW_FLUSH_S = 1.0  # a longer flush lowers the limits
 PAGE_BYTES, REGION_PAGES = 4096, 256
 MIN_REGIONS, MIN_BYTES = 32, 8 << 20
 # A cheap SSD can slow down to 35 MB/s without warning. Two such batches then take 30 s.
@@ -73,13 +76,14 @@ class _Batch:
 
     def adapt(self, flushed: "_Batch", flush_s: float, ended_s: float) -> None:
         """Set the limits by how long the flush of an earlier batch took."""
-        if flush_s > BATCH_S:
+        if flush_s > SLOW_FLUSH_S:
             self.max_regions, self.max_bytes = MIN_REGIONS, MIN_BYTES
-            scale = BATCH_S / flush_s
-        else:
-            # Measure from the first write, because the kernel may have written the batch back
-            # before its flush began.
-            scale = BATCH_S / max(ended_s - flushed.began_s, BATCH_S / MAX_GROWTH)
+        scale = FLUSH_S / max(flush_s, FLUSH_S / MAX_GROWTH)
+        # A flush looks too fast if the kernel or an earlier flush has written part of the batch.
+        # All that is certain is that the drive has written the batch since its first write.
+        age_s = ended_s - flushed.began_s
+        if scale * age_s > SLOW_FLUSH_S:
+            scale = SLOW_FLUSH_S / age_s
         self.max_regions = max(self.max_regions, len(flushed.regions) * scale)
         self.max_bytes = min(max(self.max_bytes, flushed.size_bytes * scale), MAX_BYTES)
 
@@ -180,7 +184,7 @@ class WriteBack:
         flush_s, data = ended_s - began_s, flushed[Change.DATA]
         for batch, earlier in zip(self._batches, flushed, strict=True):
             batch.adapt(earlier, flush_s, ended_s)
-        if flush_s > BATCH_S:
+        if flush_s > SLOW_FLUSH_S:
             self.min_bytes = 1
         elif len(data.regions) >= max(SSD_REGIONS, SSD_REGIONS_PER_S * (ended_s - data.began_s)):
             self.min_bytes = SMALL_WRITE_BYTES
