@@ -9,7 +9,8 @@ import re
 import subprocess
 from pathlib import Path
 
-# The next release, used in a checkout without tags. It equals `fallback-version` in pyproject.toml.
+# The next release, used in a checkout without tags. pyproject.toml's `fallback-version` is this
+# version with ".dev0".
 NEXT = "0.2.0"
 GIT_TIMEOUT_S = 5
 

@@ -44,7 +44,7 @@ class ImageRecord(_Stored):
     state: str | None = None  # the state directory's file mark
     device: str | None = None  # the primary identifier of a block device
     device_serials: list[str] = []
-    now: str | None = None  # the name of another disk that has since taken over the image
+    now: str | None = None  # the disk that has the image now: another one, or this one renamed
 
     @property
     def is_block_device(self) -> bool:

@@ -45,7 +45,9 @@ _BATCH_BYTES = 4 << 20
 # The holes in a batch are limited too, because a parent that cannot have holes may have to write
 # zeroes for them.
 _BATCH_HOLE_BYTES = 256 << 20
-_FLUSH_BYTES = 16 << 20  # flush this often, or the dirty data would delay other files' syncs
+# The most data between two flushes, because more would delay other files' syncs. `FlushBatch` may
+# flush much sooner.
+_FLUSH_BYTES = 16 << 20
 _SCAN_BYTES = 64 << 20  # how much of a file one call searches for holes
 _DEALLOCATED_BYTES = 1 << 30  # the most to deallocate in one call
 

@@ -31,7 +31,7 @@ from ..flush_batch import COPY_FLUSH_S, FlushBatch
 from ..formats import ImageFormat, format_of
 from ..space import SpacePlan
 
-# Sync after this much data, because more would delay the flushes of other disks on the drive.
+# The most data between two syncs, because more would delay the flushes of other disks on the drive.
 _UNSYNCED_BYTES = 64 << 20
 _OVERHEAD_BYTES = 1 << 20  # a file system may count this much for a file besides its data
 
