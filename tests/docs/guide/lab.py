@@ -65,9 +65,6 @@ class Lab:
 
     async def run(self, commands):
         """Return the output of a block. Meanwhile, the nodes keep responding to pings."""
-        if "backups/NAME" in commands:
-            newest = max(self.directory.glob("backups/*Z"))
-            commands = commands.replace("backups/NAME", f"backups/{newest.name}")
         output = await asyncio.to_thread(self._run, SERVE.sub("", commands))
         if serve := SERVE.search(commands):
             output += await asyncio.to_thread(self._serve, serve[0])

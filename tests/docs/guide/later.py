@@ -1,7 +1,8 @@
 """The pages about the finished lab's later life, each of which starts on a copy of that lab.
 
 By default, a page's shell blocks run in order. A page whose steps are prose, or need an editor or a
-second machine, has a function in `STORIES`, which takes the commands from the page.
+second machine, has a function in `STORIES`, which takes the commands from the page. A story for
+`PAGE#HEADING` gets only that section, and its own copy of the lab.
 """
 
 import re
@@ -29,6 +30,12 @@ async def follow_blocks(text, lab):
                 await lab.nodes.look_at_disks()
 
 
+def section(text, heading):
+    """Return the text from a heading to the next one."""
+    (body,) = re.findall(rf"^##+ {heading}\n(.*?)(?=^##|\Z)", text, re.MULTILINE | re.DOTALL)
+    return body
+
+
 def block(text, comment):
     """Return the shell block that starts with a comment."""
     (commands,) = re.findall(rf"^( *# {comment}.*?)^ *```", text, re.MULTILINE | re.DOTALL)
@@ -42,6 +49,15 @@ def inline(text, arguments, **placeholders):
     for placeholder, value in placeholders.items():
         command = command.replace(placeholder, value)
     return command
+
+
+async def restore_disks(text, lab):
+    """The guide's backups have no labels, so only `quorum`, which is not restored, keeps one."""
+    newest = str(max(lab.directory.glob("backups/2*")))
+    await follow_blocks(text.replace("BACKUP", newest), lab)
+    disks = await lab.nodes.look_at_disks()
+    assert [label for *_, label in disks.values()] == [b"LUN 0", b"", b""]
+    await lab.nodes.write_labels()
 
 
 async def recover_lost_server(text, lab):
@@ -151,7 +167,7 @@ async def survive_emergencies(text, lab):
 
     image.unlink()
     shutil.rmtree(lab.directory / "config.state")
-    await follow_blocks(text, lab)  # copies the disk over iSCSI
+    await follow_blocks(section(text, "Copying a disk over iSCSI"), lab)
     await lab.stop()
     (copy,) = lab.directory.glob("saved-*.vhdx")
     copy.rename(image)
@@ -161,8 +177,9 @@ async def survive_emergencies(text, lab):
 
 
 STORIES = {
-    "backup.md": recover_lost_server,
     "how-to/emergencies.md": survive_emergencies,
+    "how-to/emergencies.md#Recovering from a lost server": recover_lost_server,
+    "how-to/emergencies.md#Restoring disks": restore_disks,
     "how-to/image-files.md": convert_images,
     "how-to/manage-disks.md": manage_disks,
     "how-to/move-disk.md": move_disk_with_child,
@@ -173,13 +190,11 @@ STORIES = {
 
 
 def uses_finished_lab(page):
-    if page in STORIES:
-        return True
     commands = commands_of(page)
     return page not in CHAPTERS and bool(commands) and not SERVE.search(commands)
 
 
-LATER_PAGES = [page for page in TEXTS if uses_finished_lab(page)]
+LATER_PAGES = sorted({*STORIES, *filter(uses_finished_lab, TEXTS)})
 
 
 def targets_and_limits(lab):
@@ -191,11 +206,13 @@ def targets_and_limits(lab):
 
 async def follow_page(page, lab):
     """Follow a page, after which node1 must log in, and find the same disks with the same data."""
+    path, _, heading = page.partition("#")
+    text = section(TEXTS[path], heading) if heading else TEXTS[path]
     original = targets_and_limits(lab)
     await lab.start()
     await lab.nodes.write_labels()
     before = await lab.nodes.look_at_disks()
-    await STORIES.get(page, follow_blocks)(TEXTS[page], lab)
+    await STORIES.get(page, follow_blocks)(text, lab)
     after = await lab.nodes.look_at_disks()
     assert after == before, f"{page} has changed node1's disks from {before} to {after}"
     remaining = targets_and_limits(lab)

@@ -22,7 +22,12 @@ from tests.support.system.process import run_tool, tool
 
 TIMEOUT_S = 900
 # These share the guide's test, so that no second worker of CI waits for the lab.
-RISKIEST_PAGES = ("backup.md", "how-to/chap-secrets.md", "how-to/manage-disks.md")
+RISKIEST_PAGES = (
+    "how-to/chap-secrets.md",
+    "how-to/emergencies.md#Recovering from a lost server",
+    "how-to/emergencies.md#Restoring disks",
+    "how-to/manage-disks.md",
+)
 WIDE_TABLE = f"Disk  {'WWN':{WIDTH}}Owner\ndata  {'3A':{WIDTH}}node1"
 
 
