@@ -18,7 +18,7 @@ default_role = "code"  # docstrings and help texts use `code`
 smartquotes = False  # they would mangle --options
 
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/**", "bench/*.md", "examples/*/*.md", "tests/README.md"]
+include_patterns = ["*.md", "docs/**", "bench/*.md", "examples/*/*.md", "tests/*.md"]
 # Released programs print these paths. The files only point to pages that have moved.
 pointers = ["docs/metrics.md", "docs/two-gateways.md"]
 exclude_patterns = [".*", "docs/_build", *pointers]

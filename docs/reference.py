@@ -209,7 +209,7 @@ def rules() -> None:
     """Print the requirements cited in test docstrings, by standard and section."""
     found = sorted(_rules(), key=lambda rule: (rule[0], [int(part) for part in rule[1].split(".")]))
     for standard, group in groupby(found, lambda rule: rule[0]):
-        print(f"\n### {standard}\n")
+        print(f"\n## {standard}\n")
         for _, section, text, test in group:
             print(f"- **{section}** {text} `{test}`")
 

@@ -1,4 +1,6 @@
-"""`python -m tests.scoreboard`: validate three targets, and write docs/reference/validator.md.
+"""`python -m tests.scoreboard`: validate three targets, and publish the results.
+
+The summary goes to docs/reference/validator.md, and the details to tests/SCOREBOARD.md.
 
 It needs Debian with the packages tgt and qemu-system-x86, and downloads a kernel for the guest.
 """
@@ -17,7 +19,8 @@ from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
 from tests.support.system.process import run_tool
 
-PAGE = ROOT / "docs" / "reference" / "validator.md"
+SUMMARY_PAGE = ROOT / "docs" / "reference" / "validator.md"
+DETAILS_PAGE = ROOT / "tests" / "SCOREBOARD.md"
 MARK = "<!-- What follows is written by: python -m tests.scoreboard -->\n"
 INTRODUCTION = "All other checks have the same verdict on every target."
 VERDICT_LABELS = {"pass": "pass", "fail": "**FAIL**", "warn": "warn", "skip": "skip"}
@@ -62,6 +65,11 @@ def verdicts(found):
     return table(["Check", "ID", *found], rows)
 
 
+def conclusion(report):
+    """Return the sentence that states whether a target is ready, and counts its verdicts."""
+    return report["headline"].partition(";")[0] + "."
+
+
 def reasons(name, report):
     """Return a section that lists the failures and warnings of a target."""
     problems = [
@@ -69,18 +77,23 @@ def reasons(name, report):
         for check in report["checks"]
         if check["verdict"] in ("fail", "warn")
     ]
-    summary = report["headline"].partition(";")[0]
-    return "\n".join([f"### {name}", "", f"{summary}.", "", *problems]).rstrip()
+    return "\n".join([f"## {name}", "", conclusion(report), "", *problems]).rstrip()
+
+
+def write_results(page, parts):
+    """Replace everything that follows the page's mark."""
+    head, mark, _ = page.read_text(encoding="utf-8").partition(MARK)
+    page.write_text(head + mark + "\n" + "\n\n".join(parts) + "\n", encoding="utf-8")
 
 
 def main():
-    """Regenerate the results in docs/reference/validator.md."""
+    """Regenerate the results on both pages."""
     with tempfile.TemporaryDirectory() as directory:
         found = reports(Path(directory))
-    head, mark, _ = PAGE.read_text(encoding="utf-8").partition(MARK)
-    parts = ["### Results by check", INTRODUCTION, verdicts(found)]
-    parts += [reasons(name, report) for name, report in found.items()]
-    PAGE.write_text(head + mark + "\n" + "\n\n".join(parts) + "\n", encoding="utf-8")
+    conclusions = [[name, conclusion(report)] for name, report in found.items()]
+    write_results(SUMMARY_PAGE, [table(["Target", "Result"], conclusions)])
+    sections = [reasons(name, report) for name, report in found.items()]
+    write_results(DETAILS_PAGE, ["## Results by check", INTRODUCTION, verdicts(found), *sections])
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Validate tgtd, and compare the verdicts with docs/reference/validator.md."""
+"""Validate tgtd, and compare the verdicts with those that tests/scoreboard.py has published."""
 
 import os
 import re
@@ -7,8 +7,9 @@ import pytest
 
 from pyiscsi_target.client import Portal, TargetUrl
 from pyiscsi_target.validate import Conclusion, Options, Verdict, validate
+from tests.scoreboard import DETAILS_PAGE, SUMMARY_PAGE
 from tests.support.frontends.validation import QUICK
-from tests.support.servers.server import ROOT, TARGET
+from tests.support.servers.server import TARGET
 from tests.support.servers.tgtd import tgtd
 
 SIZE_BYTES = 64 << 20
@@ -33,8 +34,8 @@ async def test_verdicts_for_tgtd_match_the_documentation(tmp_path):
     assert report.results[-1].verdict is Verdict.PASS
     assert not any(image.read_bytes()), "the scratch blocks are as they were"
     seen = {result.check.id: result.verdict.value for result in report.results}
-    page = (ROOT / "docs" / "reference" / "validator.md").read_text(encoding="utf-8")
-    listed = documented(page)
+    listed = documented(DETAILS_PAGE.read_text(encoding="utf-8"))
     assert {check: seen[check] for check in listed} == listed
     assert {seen[check] for check in seen.keys() - listed} == {"pass", "skip"}
-    assert report.headline.partition(";")[0] in page
+    for page in (SUMMARY_PAGE, DETAILS_PAGE):
+        assert report.headline.partition(";")[0] in page.read_text(encoding="utf-8")
