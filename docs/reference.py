@@ -21,6 +21,7 @@ from pydantic.fields import FieldInfo
 
 from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
+from pyiscsi_target.admin.actions.disks.rename import Rename
 from pyiscsi_target.admin.control.schema import StatusReport
 from pyiscsi_target.admin.monitoring.metrics import METRICS
 from pyiscsi_target.cli import main
@@ -263,6 +264,8 @@ def actions() -> None:
     """Print the actions of the HTTP API, with optional arguments in brackets."""
     print("\n| Action | Arguments | Equivalent command |\n| --- | --- | --- |")
     for action in ACTIONS:
+        if action is Rename:  # it needs a stopped server, which has no API
+            continue
         arguments = ", ".join(_argument(name, field) for name, field in fields_of(action))
         name = action.model_fields["action"].default
         command = _command_link(action.command, action.command, "commands.md")
