@@ -54,6 +54,7 @@ def inline(text, arguments, **placeholders):
 async def restore_disks(text, lab):
     """The guide's backups have no labels, so only `quorum`, which is not restored, keeps one."""
     newest = str(max(lab.directory.glob("backups/2*")))
+    await lab.run(inline(text, "schedule change JOB --keep all", JOB="nightly"))
     await follow_blocks(text.replace("BACKUP", newest), lab)
     disks = await lab.nodes.look_at_disks()
     assert [label for *_, label in disks.values()] == [b"LUN 0", b"", b""]
