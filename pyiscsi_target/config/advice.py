@@ -135,6 +135,8 @@ def _notification_program(words: tuple[str, ...]) -> Iterator[Message]:
                 "is not an existing program, so notifications will fail; write each argument as a"
                 f" separate string, like {_EXAMPLE_COMMAND}",
             )
+        elif "://" in program:
+            yield key, "is a URL, not a program; to send alerts to it, use `notification add`"
         elif os.path.dirname(program):
             yield key, f"{program} does not exist, so notifications will fail; correct the path"
         else:

@@ -10,7 +10,7 @@ import re
 import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 import tomlkit
 from pydantic import BaseModel
@@ -21,7 +21,7 @@ from tomlkit.items import AoT, Item, Table
 
 from ..util.sizes import format_number
 from .model import Config
-from .tables.authentication import CHAP_KEYS
+from .tables.fields import Trait
 
 KeyPath = tuple[str | int, ...]  # such as ("targets", "iqn...", "initiators", 0)
 Message = tuple[KeyPath, str]  # a key, and a message about that key
@@ -63,9 +63,6 @@ _UNQUOTED = {
 }
 _BOOLEANS = {"1": "true", "0": "false"}
 _THOUSANDS = re.compile(r"[0-9]{1,3}(,[0-9]{3})+")
-
-# The values of these keys are never shown, because a secret may have been entered there.
-_SECRET_KEYS = frozenset(CHAP_KEYS)
 
 
 def explain(detail: ErrorDetails, data: object) -> Message:
@@ -156,7 +153,7 @@ def _existing(path: KeyPath, data: Any) -> KeyPath:
 
 def _with_value(message: str, path: KeyPath, data: Any, *, is_key: bool) -> str:
     """Insert the offending value into the message, in parentheses."""
-    if is_key or _SECRET_KEYS & set(path):
+    if is_key or may_hold_secret(path):
         return message
     for part in path:
         if not isinstance(data, dict | list) or (isinstance(data, dict) and part not in data):
@@ -172,6 +169,16 @@ def _with_value(message: str, path: KeyPath, data: Any, *, is_key: bool) -> str:
         message += f"; write {bare}" if _UNQUOTED[message].fullmatch(bare) else ""
     wrong, semicolon, hint = message.partition("; ")
     return f"{wrong} ({spell_value(data)}){semicolon}{hint}"
+
+
+def may_hold_secret(path: KeyPath) -> bool:
+    """Return whether a secret may have been entered at this key, or at one that encloses it."""
+    for depth, part in enumerate(path):
+        field = _keys_at(path[:depth]).get(str(part))
+        marks = field.metadata if field else ()
+        if Trait.SECRET in marks or Trait.SECRET_BY_MISTAKE in marks:
+            return True
+    return False
 
 
 def _unknown_key(path: KeyPath) -> str:
@@ -197,10 +204,12 @@ def _model_at(path: KeyPath) -> type[BaseModel] | None:
     annotation: Any = Config
     for part in path:
         model = _model_in(annotation)
-        if model is not None and str(part) in _fields(model):
+        if get_origin(annotation) is dict:  # `part` names an entry, even if it looks like a key
+            annotation = get_args(annotation)[1]
+        elif model is not None and str(part) in _fields(model):
             annotation = _fields(model)[str(part)].annotation
-        # If `part` is not a field, it is the name or index of an entry in a dict or list. Keep the
-        # annotation in that case, because it contains the entry's model.
+        # Otherwise, `part` is the index of an entry in a list. Keep the annotation in that case,
+        # because it contains the entry's model.
     return _model_in(annotation)
 
 

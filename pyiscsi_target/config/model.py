@@ -69,9 +69,9 @@ class Config(Section):
     # Backups store the jobs outside their config. In a restored config, the jobs would prune the
     # old server's backups and snapshots.
     backup_jobs: Rebuilt[dict[SectionName, BackupJobConfig]] = Field(default={})
-    notifications: Annotated[Saved[dict[SectionName, NotificationConfig]], Trait.UNIQUE] = Field(
-        default={}
-    )
+    notifications: Annotated[
+        Saved[dict[SectionName, NotificationConfig]], Trait.SECRET_BY_MISTAKE, Trait.UNIQUE
+    ] = Field(default={})
     snapshot_jobs: Rebuilt[dict[SectionName, SnapshotJobConfig]] = Field(default={})
     _source: Source = PrivateAttr(default_factory=Source)
 

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from pyiscsi_target.cli.report.secrets import Cleaner
 from pyiscsi_target.config.load import MAX_MESSAGE_LENGTH, ConfigError, load_config, warnings_of
 from pyiscsi_target.config.model import ServerConfig
 
@@ -173,3 +174,52 @@ def test_hint_never_suggests_exposing_the_web_ui(directory):
 def test_hint_suggests_no_wildcard_where_that_is_rejected(directory, key):
     (message,) = load(directory / "config.toml", f'{key} = ["lab1"]\n')
     assert "like '192.0.2.1:3260'" in message
+
+
+WEBHOOK = "https://hooks.example/SECRET"
+SECRET_KEYS = (
+    "server.on_problem",
+    "server.web_private_key",
+    "server.discovery",
+    "server.discovery.chap",
+    "notifications",
+    "notifications.mail",
+    "notifications.mail.secret_file",
+    f"{TARGET}.chap",
+    f"{TARGET}.mutual_chap",
+    f"{TARGET}.mutual_chap.secret_file",
+)
+WRONG_TYPES = (
+    '"URL"',
+    '["URL"]',
+    '[["URL"]]',
+    '{ path = "URL" }',
+    '[{ path = "URL" }]',
+    "31415926",
+)
+
+
+@pytest.mark.parametrize("key", SECRET_KEYS)
+def test_no_message_or_support_bundle_shows_a_wrongly_entered_secret(directory, key):
+    path = directory / "config.toml"
+    for value in WRONG_TYPES:
+        messages = load(path, f"{key} = {value.replace('URL', WEBHOOK)}\n")
+        shown = f"{messages} {Cleaner(path).config()}"
+        assert messages
+        assert "SECRET" not in shown
+        assert "31415926" not in shown
+
+
+@pytest.mark.parametrize("key", ["chap", "mutual_chap"])
+def test_secret_of_an_initiator_is_not_shown(directory, key):
+    line = f'{TARGET}.initiators = [{{ name = "*", {key} = "SECRET" }}]'
+    (message,) = load(directory / "config.toml", line)
+    assert "SECRET" not in message
+
+
+@pytest.mark.parametrize("name", ["notifications", "chap", "path"])
+def test_disk_that_is_named_like_a_key_gets_the_usual_errors(directory, name):
+    text = f'[disks.{name}]\npath = "a.img"\nread_only = "perhaps"\nsice = "1 MiB"\n'
+    wrong, unknown = load(directory / "config.toml", text)
+    assert '"perhaps"' in wrong
+    assert "did you mean 'size'" in unknown

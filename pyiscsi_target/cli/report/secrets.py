@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from ...admin.hosting.web_process import TOKEN_FILE
 from ...admin.hosting.web_secrets.files import secrets_directory
 from ...config.load import config_error, read_content
-from ...config.messages import KeyPath
+from ...config.messages import KeyPath, may_hold_secret
 from ...config.model import (
     Config,
     DiskConfig,
@@ -29,6 +29,7 @@ from ...config.model import (
     TargetLimits,
 )
 from ...config.pipe import base_dir_of
+from ...config.tables.authentication import CHAP_KEYS
 from ...server.reload.change import SECRET_KEYS
 from ...util.os_errors import reason
 from ...util.user_text import decode_text
@@ -42,7 +43,6 @@ _MODELS: tuple[type[BaseModel], ...] = (
 # fmt: on
 _KNOWN = {field.alias or name for model in _MODELS for name, field in model.model_fields.items()}
 _NAMED = {"disks", "targets", "luns"}  # tables whose keys the user chooses
-_CHAP = {"chap", "mutual_chap"}
 _SECRET_BYTES_MAX = 4096  # size limit for a secret or token file
 # Matches the token in a web UI link. The log may contain tokens that are no longer stored.
 _IN_LINK = r"(?<=#setup=|#token=)[\w-]+"
@@ -91,11 +91,11 @@ class Cleaner:
             return {key: self._redacted(member, (*path, key)) for key, member in value.items()}
         *tables, key = path
         table = tables[-1] if tables else None
-        if table in _CHAP and key == "user":
+        if table in CHAP_KEYS and key == "user":
             return value
         if key in SECRET_KEYS:
             return REDACTED
-        if key in _CHAP or table in _CHAP or path[0] == "notifications":
+        if may_hold_secret(path):
             self._secrets.update({str(value), *_lines(base_dir_of(self._config) / str(value))})
             return REDACTED
         return value if key in _KNOWN or table in _NAMED else REDACTED

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
 
-from .fields import Restored, SecretFile, context_of
+from .fields import Restored, SecretFile, Trait, context_of
 from .section import Section
 
 CHAP_KEYS = ("chap", "mutual_chap")
@@ -32,7 +32,9 @@ ChapList = Annotated[
     tuple[ChapConfig, ...],
     BeforeValidator(lambda value: value if isinstance(value, tuple) else (value,)),
     Field(min_length=1),
+    Trait.SECRET_BY_MISTAKE,
 ]
+MutualChap = Annotated[ChapConfig | None, Trait.SECRET_BY_MISTAKE]
 
 
 class Authentication(Section):
@@ -43,7 +45,7 @@ class Authentication(Section):
         description="The user name and secret that initiators must present. If this is a list, any"
         " entry is accepted. Default: no CHAP.",
     )
-    mutual_chap: Restored[ChapConfig | None] = Field(
+    mutual_chap: Restored[MutualChap] = Field(
         default=None,
         description="The user name and secret with which the target authenticates itself to"
         " initiators that request mutual CHAP. Requires `chap`, with a different secret.",

@@ -124,7 +124,7 @@ def _read_destination(value: object, info: ValidationInfo) -> Path:
 
 def _resolve_program(words: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
     """Resolve the program's path like other paths. A bare name is left to the PATH search."""
-    if not words or not re.match(r"[^\s/\\]*[/\\]", words[0]):
+    if not words or "://" in words[0] or not re.match(r"[^\s/\\]*[/\\]", words[0]):
         return words
     # Resolve links, so that the server and `notify` find the same program, whichever path to the
     # config they were given.
@@ -307,6 +307,10 @@ class Trait(Enum):
     """Raw images reject the key, so a backup stores it separately from its own config file."""
     REATTACHED = auto()
     """The key affects how initiators recognize or read the disk, so `disk attach` restores it."""
+    SECRET = auto()
+    """A valid value may contain a credential, such as a webhook URL, so it is never shown."""
+    SECRET_BY_MISTAKE = auto()
+    """A user may enter a secret instead of its file, so errors and bundles omit the value."""
     UNIQUE = auto()
     """A copy of the disk or server that kept this key would be mistaken for the original."""
 

@@ -153,6 +153,7 @@ class ServerConfig(Section):
     )
     web_private_key: Annotated[
         Local[Restarts[ConfigPath | None]],
+        Trait.SECRET_BY_MISTAKE,
         Display(
             "Private key",
             Group.MANAGEMENT,
@@ -186,6 +187,7 @@ class ServerConfig(Section):
     )
     on_problem: Annotated[
         Saved[Program],
+        Trait.SECRET,
         Trait.UNIQUE,
         Display("Alert program", Group.MANAGEMENT, "Runs when an alert is raised or clears."),
     ] = Field(
@@ -195,7 +197,7 @@ class ServerConfig(Section):
         " is raised or clears. It runs as the server's user, without a shell. A relative path such"
         " as `./notify` starts at the config file's directory; a bare name is looked up in `PATH`.",
     )
-    discovery: Restored[Authentication] = Field(
+    discovery: Annotated[Restored[Authentication], Trait.SECRET_BY_MISTAKE] = Field(
         default=Authentication(),
         description="CHAP for discovery sessions: a table with `chap` and `mutual_chap`.",
     )

@@ -13,7 +13,7 @@ from pydantic import (
 
 from .. import iscsi_names
 from ..values import parse_network
-from .authentication import Authentication, ChapConfig, ChapList
+from .authentication import Authentication, ChapList, MutualChap
 from .display import Display, Group
 from .fields import (
     AddressRule,
@@ -49,7 +49,7 @@ class InitiatorRule(Authentication):
         description="The CHAP user name and secret for these initiators. Default: the target's"
         " `chap`.",
     )
-    mutual_chap: Restored[ChapConfig | None] = Field(
+    mutual_chap: Restored[MutualChap] = Field(
         default=None,
         description="The user name and secret with which the target authenticates itself to these"
         " initiators. Requires `chap` in the same entry.",

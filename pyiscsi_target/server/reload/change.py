@@ -10,13 +10,14 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
-from ...config.model import InitiatorRule
+from ...config.model import InitiatorRule, ServerConfig
 from ...config.tables.authentication import Authentication, ChapConfig
 from ...config.tables.display import Display, display_of
+from ...config.tables.fields import Trait, keys_with
 from ...config.tables.target_limits import TargetLimits
 from ...config.values import format_size
 
-SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential
+SECRET_KEYS = keys_with(Trait.SECRET, ServerConfig)
 
 # By key: the sentences for an added and for a removed entry.
 _ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
