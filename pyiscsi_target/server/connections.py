@@ -126,7 +126,7 @@ class Connections:
         self.open: set[Connection] = set()
         self._one_ended = asyncio.Event()
         self.limits = ConnectionLimits()
-        self._update_limits()
+        self.update_limits()
         self.time_slices = TimeSlices()
         self.monitor = Monitor()
         # On a single processor, polling would delay the very work that it is waiting for.
@@ -145,7 +145,7 @@ class Connections:
         # Called with the reason when a host's normal session has ended without a logout
         self.on_lost: Callable[[Session, Connection, CloseReason | str], None] = lambda *_: None
 
-    def _update_limits(self) -> None:
+    def update_limits(self) -> None:
         """Recompute the limits, reserving descriptors for the current disks and state files."""
         server = self._running.config.server
         self.limits.per_address = server.max_connections_per_address
@@ -376,7 +376,7 @@ class Connections:
         for connection in list(self.open):
             connection.check(now_s, server, stall_timeout_s)
         self._probe_other_sessions()
-        self._update_limits()
+        self.update_limits()
 
     def _probe_other_sessions(self) -> None:
         """Ping the quiet sessions that share a host or a target with an unresponsive session.

@@ -9,6 +9,7 @@ from pyiscsi_target.server.connection import Connection
 from pyiscsi_target.server.connections import ConnectionLimits
 from pyiscsi_target.server.portal import Peer as Ends
 from pyiscsi_target.server.portal import Portal
+from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import Peer
 from tests.support.servers.live import config_of, serving
 
@@ -145,3 +146,11 @@ async def test_connection_reset_before_accept_is_harmless(tmp_path):
             peer.reset()
         assert (await live.log_in()).finished
         await live.until(lambda: len(live.app.connections.open) == 1)
+
+
+async def test_reload_applies_the_limit_per_address_immediately(tmp_path):
+    config = config_of(tmp_path, server={"max_connections_per_address": 1})
+    async with serving(config, tmp_path) as live:
+        config_of(tmp_path, server={"max_connections_per_address": 2})
+        await succeeds("reload", tmp_path / "config.toml")
+        assert live.app.connections.limits.per_address == 2

@@ -191,6 +191,7 @@ class Reloader:
                 self.connections.drop_users(exchanged, "a disk has been exchanged")
                 self.running.change(config, portals, ports, luns)
                 self.connections.close_disabled()
+                self.connections.update_limits()
                 ending, leaving = self._change_sessions()
         finally:
             self.portals.discard()

@@ -175,7 +175,6 @@ async def test_a_predicted_denial_happens_and_raises_an_alert(tmp_path, words, c
         cluster.owner.drop()
         connections = cluster.live.app.connections
         await cluster.live.until(lambda: len(connections.sessions.by_key) < 2)
-        connections._update_limits()  # it runs once a second
         with pytest.raises(ClientError):
             await cluster.connect(owner, B)
         assert await cluster.alerts("initiator_refused")
