@@ -187,3 +187,12 @@ async def test_unknown_time_zone_raises_an_alert_once_there_is_a_job(tmp_path, m
         assert "03:00 UTC" in added.stdout
         assert [one["kind"] for one in await alerts_of(config)] == ["time_zone_unknown"]
     assert "Europe/Berln" in (await succeeds("check", file)).stderr
+
+
+async def test_keep_accepts_all_as_the_help_spells_it(tmp_path):
+    config_of(tmp_path)
+    file = tmp_path / "config.toml"
+    with file.open("a") as config:
+        config.write('[backup_jobs.nightly]\ndestination = "backups"\nkeep = 2\n')
+    await succeeds("schedule", "change", file, "nightly", "--keep", "ALL")
+    assert load_config(file).backup_jobs["nightly"].keep is None
