@@ -51,6 +51,12 @@ def test_a_disk_without_a_document_has_no_reservations(store):
     assert stored(store, "boot").load(DISK) == NOTHING
 
 
+def test_opening_a_disk_creates_both_files_so_that_a_full_drive_cannot_stop_fencing(store):
+    assert stored(store, "boot").open(DISK) == NOTHING
+    for suffix in (".json", ".json.1"):
+        assert (store.directory / f"{document_name(DISK)}{suffix}").stat().st_size
+
+
 @pytest.mark.parametrize("state", [*states(True), *states(False)])
 async def test_server_restart_keeps_all_reservations(store, state):
     await stored(store, "boot").save(DISK, state)

@@ -7,12 +7,14 @@ import sys
 from contextlib import ExitStack
 from itertools import count
 from queue import SimpleQueue
+from unittest.mock import create_autospec
 
 import pytest
 
-from pyiscsi_target.state.owned_object import OwnedByOther, Server
+from pyiscsi_target.state.owned_object import OwnedByOther, OwnedObject, Server
 from pyiscsi_target.state.pools import Cluster, OwnedObjects, PoolObjects
 from pyiscsi_target.state.store import StateError
+from pyiscsi_target.storage.base import StorageFault
 from pyiscsi_target.storage.ceph import objects
 from tests.support.protocol.peer import PATIENCE_S
 
@@ -114,6 +116,19 @@ def test_takeover_succeeds_after_another_server_died_while_taking_over(gateways)
     gateways.server("next").open([RBD])[RBD].save("disk", {"saved": "next"})
     with pytest.raises(StateError):
         owned.save("disk", {"saved": "late"})
+
+
+def test_idle_owner_learns_from_its_check_that_it_was_fenced():
+    """A real cluster would also end the watch, which could report the loss first."""
+    shared = create_autospec(objects.SharedObject, instance=True)
+    shared.read.return_value = {}
+    lost = []
+    owned = OwnedObject(shared, "the object", Server("first", on_lost=lost.append), "address")
+    owned.take()
+    shared.notify.side_effect = objects.Fenced(StorageFault.GONE, "blocklisted")
+    with pytest.raises(StateError):
+        owned.check()
+    assert lost == ["blocklisted"]
 
 
 def test_owner_restores_a_lost_watch(gateways):

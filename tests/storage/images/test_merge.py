@@ -1,12 +1,14 @@
 """Merging children into their parents, including power loss during the merge."""
 
 import random
+from unittest.mock import create_autospec
 
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.images import merge
 from pyiscsi_target.storage.images.merge import merge_into_parent
+from pyiscsi_target.storage.space import SpacePlan
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.open import open_vhd
 from tests.support.storage import vhdx_disks
@@ -228,3 +230,17 @@ async def test_power_loss_during_a_merge_that_frees_a_block_loses_no_data():
     for state in file.states:
         assert await read_all(vhdx_disks.reopened(child, vhdx_disks.reopened(state))) == content
     assert await read_all(vhdx_disks.reopened(file.killed())) == content
+
+
+async def test_merge_asks_for_the_space_that_the_parent_has_not_allocated():
+    file = vhdx_disks.new_file()
+    async with vhdx_disks.open_disk(file) as parent:
+        await write_bytes(parent, 0, b"p" * MIB)
+    raw = file.killed()
+    child_file = vhdx_disks.new_file(parent=vhdx_disks.reopened(raw))
+    space = create_autospec(SpacePlan, instance=True)
+    async with vhdx_disks.open_disk(child_file, vhdx_disks.reopened(raw)) as child:
+        await write_bytes(child, 0, b"c" * 3 * MIB)
+        await merge_into_parent(child, check_progress, space=space)
+    space.require.assert_called_once_with(2 * MIB)
+    assert sum(call.args[0] for call in space.take_async.await_args_list) == 2 * MIB

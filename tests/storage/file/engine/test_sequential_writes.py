@@ -10,6 +10,7 @@ import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file.allocation import data_runs
+from pyiscsi_target.storage.file.engine import direct_io
 from pyiscsi_target.storage.file.engine.direct_io import DirectIo
 from pyiscsi_target.storage.file.engine.late_completions import LateCompletions
 from pyiscsi_target.storage.file.engine.sequential_writes import MIN_RUN_BYTES, SequentialWrites
@@ -26,6 +27,9 @@ RUN = MIN_RUN_BYTES
 async def thin_file(request, direct_file, monkeypatch):
     """An empty file. "late" makes its writes blocking calls, as on a slow drive or busy CPUs."""
     monkeypatch.setattr(LateCompletions, "prefers_thread", lambda self: request.param == "late")
+    # A write that goes straight to a thread would end the run, and then nothing would be filled.
+    monkeypatch.setattr(direct_io, "holds_all_disks", lambda drive: True)
+    monkeypatch.setattr(direct_file._inline, "is_thawed", lambda: True)
     await direct_file.punch(0, SIZE)
     return direct_file
 
