@@ -19,13 +19,12 @@ from typing import Any
 
 import click
 
-from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util import shell
 from ..util.errors import ExpectedError, UsageError
 from .common.container import unlock_new_volume
 from .common.group import Group, overridden_options, prepare
-from .common.output import HINT, inform, prepare_output
+from .common.output import HINT, echo, inform, prepare_output
 
 # Imports create many objects and little garbage, so garbage collection only slows them down.
 _IMPORT_GC_THRESHOLD = 200_000
@@ -175,11 +174,10 @@ class _Main(Group):
             if why := why_unusable(error):
                 inform(ERROR, why)
                 sys.exit(UsageError.exit_status)
-            # Even `Path.exists` raises PermissionError for a path in a private directory.
-            if isinstance(error, PermissionError) and isinstance(error.filename, str):
-                from ..util.os_errors import reason
+            from ..util.os_errors import why_denied
 
-                inform(ERROR, f"{error.filename}: {reason(error)}")
+            if why := why_denied(error):
+                inform(ERROR, why)
                 sys.exit(ExpectedError.exit_status)
             raise
         finally:
@@ -227,6 +225,14 @@ def _suggest_init(error: ExpectedError) -> None:
         inform(ERROR, "To start from a valid config, run: pyiscsi-target init example.toml")
 
 
+def _print_version(ctx: click.Context, param: click.Parameter, is_given: bool) -> None:
+    if is_given and not ctx.resilient_parsing:
+        from .. import __version__  # slow: runs git in a clone
+
+        echo(f"pyiscsi-target, version {__version__}")
+        ctx.exit()
+
+
 def load(name: str) -> click.Command:
     """Import a command."""
     command: click.Command = getattr(import_module(f".{name}", __name__), name)
@@ -244,7 +250,14 @@ def load(name: str) -> click.Command:
     sections=_COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.version_option(__version__, prog_name="pyiscsi-target")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
 def main() -> None:
     """An iSCSI target in pure Python that provides shared disks for clusters.
 

@@ -54,6 +54,17 @@ def reason(error: OSError) -> str:
     return text + (_other_owner(error.filename) if is_denied else "")
 
 
+def why_denied(error: BaseException) -> str | None:
+    """Return a message if the error denies access to a file, otherwise None.
+
+    Even `Path.exists` raises such an error for a path in a private directory, so it can come from
+    any code that uses a configured path.
+    """
+    if isinstance(error, PermissionError) and isinstance(error.filename, str):
+        return f"{error.filename}: {reason(error)}"
+    return None
+
+
 def _missing_volume(file: Path) -> Path | None:
     """Return the container's data directory if `file` is in it, but no volume is mounted there."""
     if VOLUME not in os.environ:

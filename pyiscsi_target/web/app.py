@@ -27,6 +27,7 @@ from ..admin.monitoring.alerts import disks  # noqa: F401  `deny` would import i
 from ..disks.backend import load_backends
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError
+from ..util.os_errors import why_denied
 from ..util.printable import one_line
 from .access import ACTIONS, Access
 from .actions.forms import forms
@@ -116,7 +117,7 @@ def web_app(
     app.add_exception_handler(ControlError, _refused)
     app.add_exception_handler(ExpectedError, refused_action)
     for kind in (OSError, UnicodeError):
-        app.add_exception_handler(kind, _unusable_name)
+        app.add_exception_handler(kind, _unusable_path)
     app.add_exception_handler(RequestValidationError, _invalid)
 
     app.include_router(_reading(feed))
@@ -284,8 +285,8 @@ async def _refused(request: Request, error: Any) -> Response:
     return await refused_action(request, error)
 
 
-async def _unusable_name(request: Request, error: Any) -> Response:
-    if (why := why_unusable(error)) is None:
+async def _unusable_path(request: Request, error: Any) -> Response:
+    if (why := why_unusable(error) or why_denied(error)) is None:
         raise error
     return JSONResponse({"detail": one_line(why)}, HTTPStatus.BAD_REQUEST)
 

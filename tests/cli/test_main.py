@@ -1,16 +1,19 @@
 """The command can be run as a module and as a script."""
 
 import os
+import re
 import sys
 from functools import partial
 from importlib.metadata import entry_points
+from pathlib import Path
 
 import click
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target import cli
+from pyiscsi_target import __version__, cli
 from pyiscsi_target.cli import main
+from tests.support.servers.live import config_of
 from tests.support.system.process import run_tool
 
 
@@ -94,3 +97,52 @@ def test_wildcards_are_not_expanded_on_windows(monkeypatch, tmp_path):
         main()
     assert ended.value.code == 0
     assert '"*"' in (tmp_path / "lab.toml").read_text(encoding="utf-8")
+
+
+def test_version_option_prints_the_version():
+    output = CliRunner().invoke(main, ["--version"]).output
+    assert output == f"pyiscsi-target, version {__version__}\n"
+
+
+def test_modules_of_most_commands_do_not_import_the_version():
+    """In a clone, finding the version runs git, which would delay every command and Tab."""
+    package = Path(cli.__file__).parents[1]
+    for module in ("cli/__init__", "admin/control/dispatcher", "storage/vhdx/create"):
+        source = (package / f"{module}.py").read_text(encoding="utf-8")
+        assert not re.search(r"^from \.+ import __version__", source, re.M), module
+
+
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        ("--config lab.toml status", "--config belongs after"),
+        ("--config=lab.toml status", "--config belongs after"),
+        ("disk --config lab.toml list", "--config belongs after"),
+        ("completion", "_PYISCSI_TARGET_COMPLETE=bash_source"),
+        ("version", "--version"),
+        ("snapshots", "disk snapshots"),
+    ],
+)
+def test_common_usage_error_gets_a_hint(words, hint):
+    result = CliRunner().invoke(main, words)
+    assert result.exit_code == 2
+    assert hint in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "corrected"),
+    [
+        ("snapshot data before", "before data"),
+        ("snapshot data.img before", "before data.img"),
+        ("restore data logs before", "before data logs"),
+        ("snapshot before date", None),
+        ("restore data logs", None),
+    ],
+)
+def test_snapshot_name_after_the_disks_gets_a_hint(monkeypatch, tmp_path, words, corrected):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data.img").write_bytes(bytes(512))
+    config_of(tmp_path, disks={name: {"path": f"{name}.img"} for name in ("data", "logs")})
+    result = CliRunner().invoke(main, f"disk {words}")
+    assert result.exit_code != 0
+    assert result.stderr.partition("comes first: ")[2].strip() == (corrected or "")

@@ -14,9 +14,9 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ... import __version__
 from ...disks.operation_locks import NOTHING, Busy, Operation, OperationLocks, Scope
 from ...log import attributed, log_event
+from ...util.os_errors import why_denied
 from .messages import ControlError, Json, error_response, on_progress
 from .requests import FEATURES, REQUESTS, Flags, Request, RequestRow
 from .streams import Client
@@ -103,7 +103,7 @@ class Dispatcher:
             except Exception as error:
                 log_event(_log, logging.ERROR, "control_failed", request=name, exc=error)
                 message = f"internal error: {type(error).__name__}; see the server's log"
-                response = {"error": message}
+                response = {"error": why_denied(error) or message}
             yield response
 
     def _parse(self, line: bytes) -> tuple[str, Request]:
@@ -124,6 +124,8 @@ class Dispatcher:
 
     async def _hello(self, request: Request) -> Json:
         """Report the `version`, and the names of the `requests` and of other `features`."""
+        from ... import __version__  # slow in a command; a server has found it at its start
+
         return {"version": __version__, "requests": self._names(), "features": FEATURES}
 
     async def _run(

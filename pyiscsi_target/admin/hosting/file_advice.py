@@ -1,6 +1,7 @@
 """Warnings about valid settings that do not suit the files and directories on this machine."""
 
 import os
+import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from ...storage.schemes import image_path
 from ...storage.vhd.format import DEFAULT_BLOCK_BYTES, DiskType
 from ...storage.vhd.layout import read_origin
 from ...storage.vhdx.metadata import read_header_and_metadata
+from ...util.os_errors import reason
 
 Folder = tuple[str, Path]  # a key in [server], and a directory that it lists
 
@@ -43,7 +45,13 @@ def server_folders(config: Config) -> list[Folder]:
 def folder_warnings(folders: Iterable[Folder], base_dir: Path) -> Iterator[Message]:
     """Warn of configured directories that do not exist and are probably a mistake."""
     for key, folder in folders:
-        if os.path.isdir(folder):
+        try:
+            if stat.S_ISDIR(folder.stat().st_mode):
+                continue
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except OSError as error:
+            yield ("server", key), f"{folder}: {reason(error)}"
             continue
         is_inside = folder.is_relative_to(base_dir)
         written = str(folder.relative_to(base_dir) if is_inside else folder)

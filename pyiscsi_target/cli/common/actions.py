@@ -2,7 +2,7 @@
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin
@@ -37,6 +37,7 @@ from ...admin.control.config_detection import configs_with
 from ...admin.control.validation import describe_error
 from ...config.load import ConfigError, load_config
 from ...config.values import MAX_SECRET_FILE_BYTES
+from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.user_text import TextFileError, decode_text, nonblank_lines
 from . import completion
@@ -47,9 +48,10 @@ from .config_file import (
     disk_config_argument,
     find_config,
     image_config_argument,
+    is_file,
 )
 from .options import INITIATOR_NAME, Parsed, parent_folders_option
-from .output import echo, inform, notice, on_terminal, print_table, progress_bar
+from .output import HINT, echo, inform, notice, on_terminal, print_table, progress_bar
 from .results import add_result, json_result, wants_json
 
 EXIT_REFUSED = 1
@@ -113,7 +115,12 @@ def command_of(action: type[Action]) -> click.Command:
             context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
             if action is TakeSnapshot:
                 _warn_of_unrecorded_reservations(disks)
-        run_action(wanted, context)
+        try:
+            run_action(wanted, context)
+        except ExpectedError:
+            if given.get("snapshot") and given.get("disks"):
+                _hint_at_swapped_arguments(given["snapshot"], given["disks"], config)
+            raise
 
     arguments: list[Decorator] = []
     options: list[Decorator] = []
@@ -162,6 +169,18 @@ def _warn_of_unrecorded_reservations(images: Sequence[str]) -> None:
             "The snapshot will not record the reservations, because it is taken of image files. To"
             f" record them, specify the disks by name, or add --config {config}",
         )
+
+
+def _hint_at_swapped_arguments(snapshot: str, disks: Sequence[str], file: Path | None) -> None:
+    """Add a hint to a command's error if its first argument is a disk, and its last one is not."""
+    names: Collection[str] = ()
+    if file is not None:
+        with suppress(ConfigError):
+            names = load_config(file).disks
+    *others, last = disks
+    if (snapshot in names or is_file(snapshot)) and not (last in names or is_file(last)):
+        corrected = shell.join((last, snapshot, *others))
+        click.get_current_context().meta[HINT] = f"The snapshot's name comes first: {corrected}"
 
 
 def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bool) -> str:

@@ -1,10 +1,13 @@
 """Command groups: imports on demand, help sections, related commands, and suggestions."""
 
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping
 from pkgutil import resolve_name
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 _SUGGESTIONS = {
     "add": "disk add",
@@ -23,8 +26,10 @@ _SUGGESTIONS = {
     "resize": "disk resize",
     "run": "serve",
     "snapshot": "disk snapshot",
+    "snapshots": "disk snapshots",
     "start": "serve",
     "targets": "target list",
+    "version": "--version",
     "backups schedule": "schedule add",
     "config": "settings list",
     "disk set": "disk change",
@@ -49,6 +54,10 @@ _SUGGESTIONS = {
     "target delete": "target remove",
     "target password": "target secret",
 }
+_COMPLETION_ADVICE = (
+    "to enable tab completion, add this line to ~/.bashrc (or with zsh_source, to ~/.zshrc):\n"
+    'eval "$(_PYISCSI_TARGET_COMPLETE=bash_source pyiscsi-target)"'
+)
 
 # Groups of commands that are easily confused. The help of each command ends with its group.
 _RELATED = (
@@ -124,19 +133,23 @@ def _import_command(definition: str) -> click.Command:
 class Group(click.Group):
     """A group that suggests the right command when it is given an unknown one.
 
-    `sections` maps the headings of its help to the names of the commands under them. `on_demand`
-    maps more names to a command or an action, as `MODULE:NAME`, which is imported when it is used.
+    `sections` maps the headings of its help to the names and summaries of the commands under them,
+    so that help and tab completion import no command. `on_demand` maps more names to a command or
+    an action, as `MODULE:NAME`, which is imported when it is used.
     """
 
     def __init__(
         self,
         *args: Any,
-        sections: Mapping[str, Iterable[str]] | None = None,
+        sections: Mapping[str, Mapping[str, str]] | None = None,
         on_demand: Mapping[str, str] | None = None,
         **extra: Any,
     ) -> None:
         super().__init__(*args, **extra)
         self.sections = sections or {}
+        self.summaries = {
+            name: summary for section in self.sections.values() for name, summary in section.items()
+        }
         self._on_demand = on_demand or {}
 
     @property
@@ -171,17 +184,40 @@ class Group(click.Group):
         if not self.sections:
             super().format_commands(ctx, formatter)
             return
-        width = max(map(len, self.commands))  # align the columns of all sections
-        for heading, names in self.sections.items():
-            rows = [(f"{name:{width}}", self.commands[name].get_short_help_str()) for name in names]
+        width = max(map(len, self.summaries))  # align the columns of all sections
+        for heading, section in self.sections.items():
+            rows = [(f"{name:{width}}", summary) for name, summary in section.items()]
             with formatter.section(heading):
                 formatter.write_dl(rows)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+        from click.shell_completion import CompletionItem
+
+        if not self.sections or incomplete.startswith("-"):
+            return super().shell_complete(ctx, incomplete)
+        return [
+            CompletionItem(name, help=summary)
+            for name, summary in self.summaries.items()
+            if name.startswith(incomplete)
+        ]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if error.option_name != "--config":
+                raise
+            example = "pyiscsi-target disk list --config FILE"
+            ctx.fail(f"--config belongs after the whole command, as in `{example}`")
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         group = "" if ctx.parent is None else f"{self.name} "
-        suggestion = _SUGGESTIONS.get(f"{group}{args[0].lower()}")
-        if suggestion is not None and self.get_command(ctx, args[0]) is None:
-            ctx.fail(f"No such command {group + args[0]!r}; use: pyiscsi-target {suggestion}")
+        if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
+            typed = group + args[0]
+            if typed.lower() == "completion":
+                ctx.fail(f"No such command {typed!r}; {_COMPLETION_ADVICE}")
+            if suggestion := _SUGGESTIONS.get(typed.lower()):
+                ctx.fail(f"No such command {typed!r}; use: pyiscsi-target {suggestion}")
         return super().resolve_command(ctx, args)

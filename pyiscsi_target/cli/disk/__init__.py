@@ -3,7 +3,6 @@
 import logging
 import signal
 import threading
-from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -11,46 +10,77 @@ import click
 
 from ..common.group import Group
 
+# The summaries repeat those of the commands, so that help and tab completion import none of them.
 _SECTIONS = {
     "Disk Commands": {
-        "list": "cli.disk.listing:disk_list",
-        "add": "admin.actions.disks.disks:CreateDisk",
-        "attach": "admin.actions.disks.attach:Attach",
-        "change-disc": "admin.actions.disks.discs:ChangeDisc",
-        "map": "admin.actions.disks.mappings:MapDisk",
-        "unmap": "admin.actions.disks.mappings:UnmapDisk",
-        "clone": "admin.actions.disks.clone:CloneDisk",
-        "resize": "admin.actions.disks.resize:Resize",
-        "rename": "admin.actions.disks.rename:Rename",
-        "describe": "admin.actions.disks.disks:DescribeDisk",
-        "change": "admin.actions.settings:ChangeDisk",
-        "detach": "admin.actions.disks.disks:Detach",
-        "delete-image": "admin.actions.disks.delete_image:DeleteImage",
-        "rescue": "admin.actions.disks.rescue:RescueDisks",
-        "accept-device": "admin.actions.disks.disks:AcceptDevice",
-        "new-identity": "cli.disk.identity:new_identity",
+        "list": "List disks with their sizes, LUNs and serial numbers.",
+        "add": "Create a new disk and map it to a target.",
+        "attach": "Add an image or a device, and map it to a target.",
+        "change-disc": "Change or eject the disc of a DVD drive.",
+        "map": "Map a disk to a target.",
+        "unmap": "Remove a disk from a target and keep it in the config.",
+        "clone": "Copy a disk or a snapshot to a new disk.",
+        "resize": "Expand or shrink a disk.",
+        "rename": "Rename a disk.",
+        "describe": "Set the description of a disk.",
+        "change": "Change a disk's settings, such as its cache and rate limits.",
+        "detach": "Remove a disk from the config and keep its image.",
+        "delete-image": "Delete the image file of a detached disk.",
+        "rescue": "Put back a served disk's lost files.",
+        "accept-device": "Accept a replacement for a disk's block device.",
+        "new-identity": "Give copied disks new serial numbers and WWNs.",
     },
     "Snapshot Commands": {
-        "snapshot": "admin.actions.disks.snapshots:TakeSnapshot",
-        "snapshots": "cli.disk.snapshots:snapshots",
-        "change-snapshot": "admin.actions.disks.snapshots:ChangeSnapshot",
-        "restore": "admin.actions.disks.snapshots:RevertToSnapshot",
-        "delete-snapshot": "admin.actions.disks.snapshots:DeleteSnapshot",
+        "snapshot": "Create a snapshot of one or more disks.",
+        "snapshots": "List the snapshots of disks.",
+        "change-snapshot": "Change a snapshot's description, or keep a scheduled snapshot.",
+        "restore": "Revert disks to a snapshot (not to a backup).",
+        "delete-snapshot": "Delete a snapshot of one or more disks.",
     },
     "Image File Commands": {
-        "create": "cli.disk.images:create",
-        "info": "cli.disk.images:info",
-        "convert": "cli.disk.images:convert",
-        "check": "cli.disk.images:check",
-        "repair": "cli.disk.images:repair",
-        "compact": "cli.disk.images:compact",
-        "merge": "cli.disk.images:merge",
+        "create": "Create an image file only, without serving it.",
+        "info": "Show format, size, parents and allocation.",
+        "convert": "Convert a disk to another format or allocation type.",
+        "check": "Check an image for damage.",
+        "repair": "Repair the metadata of an image.",
+        "compact": "Reduce the size of an image file.",
+        "merge": "Merge a differencing image into its parent.",
     },
 }
-_HIDDEN = {"import": "cli.disk.old_names:import_"}
+_DEFINITIONS = {
+    "list": "cli.disk.listing:disk_list",
+    "add": "admin.actions.disks.disks:CreateDisk",
+    "attach": "admin.actions.disks.attach:Attach",
+    "change-disc": "admin.actions.disks.discs:ChangeDisc",
+    "map": "admin.actions.disks.mappings:MapDisk",
+    "unmap": "admin.actions.disks.mappings:UnmapDisk",
+    "clone": "admin.actions.disks.clone:CloneDisk",
+    "resize": "admin.actions.disks.resize:Resize",
+    "rename": "admin.actions.disks.rename:Rename",
+    "describe": "admin.actions.disks.disks:DescribeDisk",
+    "change": "admin.actions.settings:ChangeDisk",
+    "detach": "admin.actions.disks.disks:Detach",
+    "delete-image": "admin.actions.disks.delete_image:DeleteImage",
+    "rescue": "admin.actions.disks.rescue:RescueDisks",
+    "accept-device": "admin.actions.disks.disks:AcceptDevice",
+    "new-identity": "cli.disk.identity:new_identity",
+    "snapshot": "admin.actions.disks.snapshots:TakeSnapshot",
+    "snapshots": "cli.disk.snapshots:snapshots",
+    "change-snapshot": "admin.actions.disks.snapshots:ChangeSnapshot",
+    "restore": "admin.actions.disks.snapshots:RevertToSnapshot",
+    "delete-snapshot": "admin.actions.disks.snapshots:DeleteSnapshot",
+    "create": "cli.disk.images:create",
+    "info": "cli.disk.images:info",
+    "convert": "cli.disk.images:convert",
+    "check": "cli.disk.images:check",
+    "repair": "cli.disk.images:repair",
+    "compact": "cli.disk.images:compact",
+    "merge": "cli.disk.images:merge",
+    "import": "cli.disk.old_names:import_",  # hidden
+}
 
 
-@click.group(cls=Group, sections=_SECTIONS, on_demand=ChainMap(*_SECTIONS.values(), _HIDDEN))
+@click.group(cls=Group, sections=_SECTIONS, on_demand=_DEFINITIONS)
 @click.pass_context
 def disk(context: click.Context) -> None:
     """Manage disks, snapshots and image files (VHDX, VHD and raw).

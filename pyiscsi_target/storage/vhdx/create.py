@@ -8,7 +8,6 @@ from array import array
 from dataclasses import dataclass, replace
 from uuid import UUID, uuid4
 
-from ... import __version__
 from ...util.rounding import round_up
 from ..base import ImageKind, StorageError, StorageFault
 from ..blocks.chain import ParentPaths
@@ -61,7 +60,6 @@ from .format import (
     sealed,
 )
 
-CREATOR = f"pyiscsi-target {__version__}"
 METADATA_BYTES = MIB
 _LOG_START = HEADER_SECTION_BYTES
 # Small blocks are allocated more often, and a full log must be applied before it can be reused. A 1
@@ -194,8 +192,14 @@ def create_vhdx(file: ImageFile, disk: NewDisk, *, preallocates: bool = True) ->
     for number, offset in enumerate(HEADER_OFFSETS):
         file.write_blocking(offset, sealed(replace(header, sequence_number=number).pack()))
     file.flush_blocking()
-    file.write_blocking(FILE_IDENTIFIER_OFFSET, FileIdentifier(CREATOR.encode("utf-16-le")).pack())
+    file.write_blocking(FILE_IDENTIFIER_OFFSET, FileIdentifier(_creator()).pack())
     file.flush_blocking()
+
+
+def _creator() -> bytes:
+    from ... import __version__  # slow: runs git in a clone
+
+    return f"pyiscsi-target {__version__}".encode("utf-16-le")
 
 
 def _region_table(disk: NewDisk, bat_bytes: int) -> bytes:
