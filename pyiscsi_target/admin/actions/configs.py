@@ -79,8 +79,12 @@ def find_disk(config: Config, disk: str) -> str | None:
             without_filters(disk_config.path): name for name, disk_config in config.disks.items()
         }
         return paths.get(without_filters(disk))
-    file = image_path(disk, Path())
-    return None if file is None else disks_by_file(config).get(file.resolve())
+    try:
+        file = image_path(disk, Path())
+        actual = file and file.resolve()
+    except (ValueError, RuntimeError):  # a NUL, an unknown ~user, or a loop of links
+        return None
+    return None if actual is None else disks_by_file(config).get(actual)
 
 
 def require_disk(config: Config, path: Path, disk: str) -> str:

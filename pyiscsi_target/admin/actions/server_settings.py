@@ -12,7 +12,7 @@ from ...config.editing.edit import set_nested_key
 from ...config.model import ServerConfig
 from ...config.tables.fields import Effect
 from ..hosting.grants.plan import directory_needs
-from .action import Action, Button, Force, FormField, FromStdin, Text
+from .action import Action, Button, Force, FormField, FromStdin
 from .applying import apply_edit
 from .context import ActionContext, Outcome
 from .pending_force import EditedKey
@@ -25,7 +25,7 @@ from .settings import (
     parse_changes,
     write_changes,
 )
-from .targets.chap import ChapChange, Switch, changed_authentication
+from .targets.chap import ChapChange, ChapUser, Switch, changed_authentication
 
 
 def _field(label: str, choices: str) -> FormField:
@@ -51,7 +51,7 @@ class ChangeServer(Action):
         _field("CHAP for discovery", "chap"),
     ] = None
     discovery_user: Annotated[
-        Text | None,
+        ChapUser | None,
         Field(description="CHAP user name.  [default: the current name, or `initiator`]"),
         _field("Discovery user name", "chap user"),
     ] = None
@@ -67,7 +67,7 @@ class ChangeServer(Action):
         _field("Mutual CHAP", "mutual chap"),
     ] = None
     discovery_mutual_user: Annotated[
-        Text | None,
+        ChapUser | None,
         Field(description="Mutual CHAP user name.  [default: the current name, or `target`]"),
         _field("Mutual CHAP user", "mutual user"),
     ] = None

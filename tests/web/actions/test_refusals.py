@@ -1,10 +1,15 @@
 """The web UI rejects everything that the CLI rejects, and more."""
 
+import errno
 import os
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from pyiscsi_target.admin.actions import job_worker
+from pyiscsi_target.admin.actions.disks import snapshots
+from pyiscsi_target.admin.control.dispatcher import Dispatcher
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
@@ -163,3 +168,53 @@ async def test_unusable_file_names_are_not_offered_or_accepted(tmp_path):
         assert (status, choices["images"]) == (200, [])
         refusal = await page.refused(action="attach", image="x" * 300 + ".img", size="1 MiB")
         assert "too long" in refusal
+
+
+async def test_link_does_not_make_its_directory_permitted(tmp_path):
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        image = tmp_path / "disks" / "free.img"
+        image.write_bytes(bytes(MIB))
+        (tmp_path / "forbidden").mkdir()
+        for directory in ("disks", "forbidden"):
+            (tmp_path / directory / "link.img").symlink_to(image)
+        assert "that the config uses" in await page.refused("attach", image="forbidden/link.img")
+        await page.preview("attach", image="disks/link.img")
+
+
+async def test_blank_chap_secret_and_unprintable_user_are_rejected(tmp_path):
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        assert "only of spaces" in await page.refused("password", secret=" " * 12)
+        for request, field in (
+            ({"action": "password"}, "user"),
+            ({"action": "change-target", "name": TARGET}, "chap_user"),
+            ({"action": "change-target", "name": TARGET}, "mutual_user"),
+            ({"action": "change-settings"}, "discovery_user"),
+            ({"action": "change-settings"}, "discovery_mutual_user"),
+        ):
+            status, response = await page.ask(body={**request, field: "node\n1"})
+            assert (status, response["fields"][0]["name"]) == (422, field)
+
+
+async def test_disk_name_that_cannot_be_a_path_is_an_unknown_disk(tmp_path):
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        for route in ("/api/actions", "/api/settings"):
+            for disk in ("%00", "~no-such-user/data.img"):
+                status, response = await page.ask(f"{route}?disk={disk}")
+                assert (status, "no such disk" in response["detail"]) == (400, True)
+
+
+async def test_private_directory_is_no_internal_error(tmp_path):
+    """It may be found by the preview in the web process, by the worker, or by the server."""
+    denied = PermissionError(errno.EACCES, "Permission denied", str(tmp_path / "private"))
+    message = f"{denied.filename}: Permission denied"
+    request = {"snapshot": "a", "disk": "data"}
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        page.live.allowed_error = "control_failed"
+        with patch.object(snapshots, "images_with_snapshots", side_effect=denied):
+            assert message in await page.refused("snapshot", **request)
+        with patch.object(Dispatcher, "_run", side_effect=denied):
+            assert message in await page.refused("snapshot", **request)
+        preview = await page.preview("clone", disk="data", name="copy")
+        with patch.object(job_worker, "_run_action", side_effect=denied):
+            _, response = await page.ask(f"/api/actions/{preview['id']}", {})
+        assert response["detail"].startswith(message)

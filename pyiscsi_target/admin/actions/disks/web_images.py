@@ -83,13 +83,15 @@ def usable_image(config: Config, file: Path, image: str) -> Path:
     if image == os.path.basename(image):
         candidates = sorted(directories, key=lambda directory: directory != parent.resolve())
         parent = next(
-            (directory for directory in candidates if (directory / image).exists()), candidates[0]
+            (directory for directory in candidates if os.path.exists(directory / image)),
+            candidates[0],
         )
     path = Path(os.path.abspath(parent / image))
     if any(detached.path == path for detached in DetachedImages(config, file).by_name.values()):
         return path
     actual = path.resolve()
-    if actual.parent not in directories:
+    # A link must be in a permitted directory too, because attaching it would permit its directory.
+    if actual.parent not in directories or path.parent.resolve() not in directories:
         known = ", ".join(map(str, sorted(directories)))
         raise RequiresShell(
             f"{path}: the web UI can only attach images from directories that the config uses:"

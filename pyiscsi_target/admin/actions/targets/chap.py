@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
-from pydantic import Field, SecretStr
+from pydantic import AfterValidator, Field, SecretStr
 
 from ....config.editing.access_edits import AccessKey
 from ....config.editing.create import name_in, new_secret_file, random_secret
@@ -37,6 +37,15 @@ from ..secret_files import saved_copy
 MAX_SECRET_BYTES = 255
 Switch = Literal["on", "off"] | None
 _DEFAULT_USERS = {"chap": "initiator", "mutual_chap": "target"}
+
+
+def _check_user(user: str) -> str:
+    if not user.isprintable():
+        raise ValueError("must be a single line of printable characters")
+    return user
+
+
+ChapUser = Annotated[Text, AfterValidator(_check_user)]
 
 
 class SetChapSecret(Action):
@@ -79,7 +88,7 @@ class SetChapSecret(Action):
         FormField("Existing secret", choices="passwords"),
     ] = "replaced"
     user: Annotated[
-        Text | None,
+        ChapUser | None,
         Field(description="CHAP user name.  [default: the current name, or `initiator`]"),
         FormField("CHAP user name (optional)"),
     ] = None
@@ -223,6 +232,9 @@ def check_secret(secret: str, field: str, context: ActionContext) -> str:
     """Validate a secret that the user chose. No message may quote it. Raises UsageError."""
     if not secret.isprintable():
         message = "must be a single line of printable characters"
+        raise UsageError(f"the CHAP secret {message}").about(field, message)
+    if secret.isspace():  # its file would count as empty
+        message = "must not consist only of spaces"
         raise UsageError(f"the CHAP secret {message}").about(field, message)
     length = len(secret.encode())
     if not MIN_SECRET_BYTES <= length <= MAX_SECRET_BYTES:

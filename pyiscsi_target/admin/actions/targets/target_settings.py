@@ -53,7 +53,7 @@ from ..disks.reservations import read_reservations
 from ..inventory import BURST_LIMITS
 from ..settings import Reset, Set, confine, new_paths, parse_changes, require_rule, write_changes
 from .access import initiator_entries, warn_of_reservations
-from .chap import ChapChange, Switch, changed_authentication
+from .chap import ChapChange, ChapUser, Switch, changed_authentication
 from .targets import require_unused_name, sessions_on
 
 
@@ -99,7 +99,7 @@ class ChangeTarget(Action):
         Field(description="`on` requires a secret; `off` also turns off mutual CHAP."),
     ] = None
     chap_user: Annotated[
-        Text | None,
+        ChapUser | None,
         Field(description="CHAP user name.  [default: the current name, or `initiator`]"),
     ] = None
     chap_secret: Annotated[
@@ -114,7 +114,7 @@ class ChangeTarget(Action):
         FormField("Mutual CHAP", choices="mutual chap", group="Authentication"),
     ] = None
     mutual_user: Annotated[
-        Text | None,
+        ChapUser | None,
         Field(description="Mutual CHAP user name.  [default: the current name, or `target`]"),
         FormField("Mutual CHAP user", choices="mutual user", group="Authentication"),
     ] = None
