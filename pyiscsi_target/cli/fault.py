@@ -16,6 +16,7 @@ from ..util import shell
 from ..util.errors import ErrorKind
 from .common import completion
 from .common.config_file import config_argument
+from .common.group import Group
 from .common.options import INITIATOR_NAME
 from .common.output import echo, echo_json, json_option, print_table
 from .common.results import add_result, json_result
@@ -32,7 +33,7 @@ _initiator_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=Group)
 def fault() -> None:
     """Inject latency and errors into a running server, to test how initiators handle them.
 

@@ -118,6 +118,7 @@ def test_modules_of_most_commands_do_not_import_the_version():
         ("--config lab.toml status", "--config belongs after"),
         ("--config=lab.toml status", "--config belongs after"),
         ("disk --config lab.toml list", "--config belongs after"),
+        ("fault --config lab.toml list", "--config belongs after"),
         ("completion", "_PYISCSI_TARGET_COMPLETE=bash_source"),
         ("version", "--version"),
         ("snapshots", "disk snapshots"),
@@ -145,4 +146,4 @@ def test_snapshot_name_after_the_disks_gets_a_hint(monkeypatch, tmp_path, words,
     config_of(tmp_path, disks={name: {"path": f"{name}.img"} for name in ("data", "logs")})
     result = CliRunner().invoke(main, f"disk {words}")
     assert result.exit_code != 0
-    assert result.stderr.partition("comes first: ")[2].strip() == (corrected or "")
+    assert result.stderr.partition("the arguments as: ")[2].strip() == (corrected or "")

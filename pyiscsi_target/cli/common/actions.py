@@ -180,7 +180,8 @@ def _hint_at_swapped_arguments(snapshot: str, disks: Sequence[str], file: Path |
     *others, last = disks
     if (snapshot in names or is_file(snapshot)) and not (last in names or is_file(last)):
         corrected = shell.join((last, snapshot, *others))
-        click.get_current_context().meta[HINT] = f"The snapshot's name comes first: {corrected}"
+        hint = f"The snapshot's name comes first, so write the arguments as: {corrected}"
+        click.get_current_context().meta[HINT] = hint
 
 
 def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bool) -> str:
