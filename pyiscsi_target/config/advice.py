@@ -177,7 +177,7 @@ def _luns(path: KeyPath, target: TargetConfig) -> Iterator[Message]:
             yield (
                 where,
                 "has no LUN 0, which Windows needs but Linux does not; add a disk as LUN 0 for"
-                " Windows. Do not renumber LUNs that are in use, such as tgt's, which start at 1",
+                " Windows, but do not renumber LUNs that are in use",
             )
         if not luns and (where != (*path, "luns") or needs_default):
             yield where, Unfinished("is empty, so these initiators see no disks; add LUNs")
