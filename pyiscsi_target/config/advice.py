@@ -135,6 +135,8 @@ def _notification_program(words: tuple[str, ...]) -> Iterator[Message]:
                 "is not an existing program, so notifications will fail; write each argument as a"
                 f" separate string, like {_EXAMPLE_COMMAND}",
             )
+        elif "://" in program:
+            yield key, "is a URL, not a program; to send alerts to it, use `notification add`"
         elif os.path.dirname(program):
             yield key, f"{program} does not exist, so notifications will fail; correct the path"
         else:
@@ -175,7 +177,7 @@ def _luns(path: KeyPath, target: TargetConfig) -> Iterator[Message]:
             yield (
                 where,
                 "has no LUN 0, which Windows needs but Linux does not; add a disk as LUN 0 for"
-                " Windows. Do not renumber LUNs that are in use, such as tgt's, which start at 1",
+                " Windows, but do not renumber LUNs that are in use",
             )
         if not luns and (where != (*path, "luns") or needs_default):
             yield where, Unfinished("is empty, so these initiators see no disks; add LUNs")
