@@ -11,12 +11,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Se
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
+from math import inf
 from pathlib import Path
 from time import monotonic, time
 from typing import Any
 
 from ...backup.offline_lock import is_server_waiting
 from ...backup.point_in_time import PointInTimeDisk
+from ...backup.portable import LOCAL_DOCUMENTS
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
 from ...disks.identity.document import DOCUMENT
@@ -40,19 +42,24 @@ from ...storage.vhdx.disk import VhdxDisk
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
 from ..control.dispatcher import Handler
+from ..control.messages import on_progress
 from ..control.requests import BackupRequest, ForgetChangesRequest
 from ..control.streams import StreamingResponse
 from .pause import Pause
 from .restore import PIECE, RestoreRequests
 from .snapshots import unknown_disk
 
-# How long a slow disk may take to finish its commands. The other disks keep running meanwhile.
+# How long a backup waits for the running commands before it pauses any disk. A flush on a cheap
+# drive can take many seconds, and Windows waits this long for it too.
+LONG_COMMAND_S = 60.0
+# How long a paused disk may take to finish its commands. The other disks keep running meanwhile.
 SLOW_DISK_S = 10.0
 STATE_TIMEOUT_S = 3.0  # for reading the state directory while all disks are paused
 READ_TIMEOUT_S = 60.0  # for one batch of pieces
 ESTIMATE_TIMEOUT_S = 1.0  # for the sizes of all image files
 # How often a backup checks the free space, and whether a server is waiting to start.
 WATCH_S = 0.25
+_POLL_S = 0.02  # how often a backup checks whether the running commands have ended
 
 _DOCUMENT = re.compile(r"([a-z0-9][a-z0-9-]*)\.json(\.1)?")
 
@@ -102,6 +109,7 @@ class BackupRequests:
                 " installation that runs the backup"
             )
         disks = self._selected(request)
+        hung = [] if request.dry_run else await _wait_for_running_commands(disks)
         if self._running is not None and not self._running.ended.done():
             raise ControlError("another backup is running; try again when it has finished")
         any_disk = next(iter(self._disks.by_name.values()))
@@ -142,7 +150,7 @@ class BackupRequests:
         documents = await run_in_thread(partial(_documents, state, [*units]))
         space = SpacePlan(state.directory, "the data that hosts overwrite meanwhile", reserves)
         scratch = ScratchFile(await run_in_thread(space.temporary))
-        wanted = [disk for disk in disks if disk.unit.store.is_ready and not disk.hangs]
+        wanted = [disk for disk in disks if disk.unit.store.is_ready and disk not in hung]
         with closing(Pause()) as pause:
             busy = await pause.quiesce_slow_first(wanted, monotonic() + SLOW_DISK_S)
             stale = {name for name in documents if not is_per_disk(name)}
@@ -186,6 +194,29 @@ class BackupRequests:
         if not served:
             raise ControlError("there is no disk to back up")
         return [served[name] for name in names]
+
+
+async def _wait_for_running_commands(disks: Sequence[ServedDisk]) -> list[ServedDisk]:
+    """Wait for the commands that are running now, and return the disks where they have not ended.
+
+    No disk is paused, and later commands do not prolong the wait. A disk that has already hung for
+    `LONG_COMMAND_S` delays nothing. Raises ControlError if the request is cancelled.
+    """
+    began_s = monotonic()
+
+    def waiting_since_s(disk: ServedDisk) -> float:
+        if (oldest_s := disk.unit.tasks.oldest_s()) is not None:
+            return oldest_s
+        return began_s if disk.hangs else inf  # an idle disk hangs if its probe does
+
+    while True:
+        busy = [disk for disk in disks if waiting_since_s(disk) <= began_s]
+        may_recover = any(waiting_since_s(disk) > began_s - LONG_COMMAND_S for disk in busy)
+        if not may_recover or monotonic() >= began_s + LONG_COMMAND_S:
+            return busy
+        if (report := on_progress.get()) is not None:
+            report(0, 0)  # raises if the client has left, or if the server is stopping
+        await asyncio.sleep(_POLL_S)
 
 
 async def _estimate_data(disks: Sequence[ServedDisk]) -> dict[str, int]:
@@ -253,13 +284,14 @@ def _why_left_out(disk: ServedDisk) -> str:
 
 
 def _documents(state: StateStore, disks: Iterable[str]) -> dict[str, Document]:
-    """Load all state documents, including those in Ceph. Blocking. Raises ControlError.
+    """Load the documents that a backup stores, also from Ceph. Blocking. Raises ControlError.
 
     There may be thousands, so this runs before the disks are quiesced. Only those that may have
     changed in between are loaded again.
     """
     files = (_DOCUMENT.fullmatch(path.name) for path in state.directory.iterdir())
-    return _load(state, {file[1] for file in files if file} | set(map(document_name, disks)))
+    names = {file[1] for file in files if file}.difference(LOCAL_DOCUMENTS)
+    return _load(state, names | set(map(document_name, disks)))
 
 
 def _load(state: StateStore, names: Iterable[str]) -> dict[str, Document]:

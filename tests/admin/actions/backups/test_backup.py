@@ -1,7 +1,6 @@
 """Backups of a running server, and restoring them as another server."""
 
 import asyncio
-import math
 import os
 import shutil
 import sys
@@ -13,6 +12,7 @@ from itertools import count, product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -29,7 +29,6 @@ from pyiscsi_target.backup import verification, writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.storage.base import StorageFault
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
 from pyiscsi_target.storage.filters import ErrorStore, Operation
@@ -107,7 +106,8 @@ async def test_backup_uses_the_running_config_even_if_the_file_has_changed(tmp_p
 async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monkeypatch):
     monkeypatch.setattr(pause, "QUIESCE_S", 0)  # the held write counts as slow from the start
     monkeypatch.setattr(handler, "SLOW_DISK_S", 0.05)
-    monkeypatch.setattr(disk_watch, "HANGS_S", math.inf)  # or the backup would not wait for it
+    # The write begins only after that wait, as far as the backup knows.
+    monkeypatch.setattr(handler, "_wait_for_running_commands", AsyncMock(return_value=[]))
     quiesce = pause.Pause.quiesce
     paused_while_busy = set()
 
