@@ -18,10 +18,12 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel, ValidationError
+
 from ...config.model import Config
 from ...disks.identity.document import seeds_of
 from ...log import log_event
-from ...state.store import Document, DryRunStore, StateError, StateReader, StateStore
+from ...state.store import DamagedState, Document, DryRunStore, StateError, StateReader, StateStore
 from ...util.threads import run_in_thread
 from ..local_addresses import in_container
 
@@ -37,6 +39,14 @@ REMEDY = (
 )
 
 _log = logging.getLogger(__name__)
+
+
+class _Place(BaseModel):
+    """The types of the stored document's fields."""
+
+    state_dir: str
+    machine: list[str]
+    other: "_Place | None" = None
 
 
 def this_machine() -> Collection[str]:
@@ -81,8 +91,8 @@ def why_copied(
     `machine` is the result of `this_machine`. Unless the directory is a copy, its current location
     is recorded. May block indefinitely. Raises StateError.
     """
-    now: Document = {"state_dir": os.path.realpath(store.directory), "machine": list(machine)}
-    before = store.load(DOCUMENT) or now
+    now = _current_place(store, machine)
+    before = _load(store) or now
     other = before.get("other") if moves else None  # the record from the other machine
     if _is_other_machine(before["machine"], now["machine"]):
         expected = other or {**before, "machine": []}
@@ -111,9 +121,27 @@ def why_copied(
     return None
 
 
+def _current_place(state: StateReader, machine: Collection[str]) -> Document:
+    return {"state_dir": os.path.realpath(state.directory), "machine": list(machine)}
+
+
+def _load(state: StateReader) -> Document | None:
+    """Return the recorded place. Raises StateError, which is DamagedState for a wrong type too."""
+    place = state.load(DOCUMENT)
+    if place is not None:
+        try:
+            _Place.model_validate(place, strict=True)
+        except ValidationError:
+            raise DamagedState(f'the state document "{DOCUMENT}" has an invalid field') from None
+    return place
+
+
 def has_moved(state: StateReader) -> bool:
     """Return whether the state directory was last used at another path. Raises StateError."""
-    place = state.load(DOCUMENT)
+    try:
+        place = _load(state)
+    except DamagedState:
+        return False
     return place is not None and place["state_dir"] != os.path.realpath(state.directory)
 
 
@@ -126,13 +154,19 @@ def has_original(config: Config) -> bool:
 
 
 async def warn_of_copy(store: StateStore, config: Config) -> None:
-    """Log a warning if the state directory appears to be a copy.
+    """Log a warning if the state directory appears to be a copy. Replace a damaged record.
 
     The check runs in a thread, because reading the original directory may hang.
     """
 
     def check() -> str | None:
-        return why_copied(store, config.disks, this_machine(), moves=config.server.moves)
+        machine = this_machine()
+        try:
+            return why_copied(store, config.disks, machine, moves=config.server.moves)
+        except DamagedState as error:
+            log_event(_log, logging.WARNING, "state_file_damaged", document=DOCUMENT, why=error)
+            store.save(DOCUMENT, _current_place(store, machine))
+            return None
 
     try:
         why = await run_in_thread(check)

@@ -18,6 +18,8 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from pydantic import BaseModel, FiniteFloat, ValidationError
+
 from ....disks.reservations import read_boot_id
 from ....disks.served import ServedDisks
 from ....log import log_event
@@ -38,6 +40,14 @@ HOSTS_MAX = 1000  # bounds the stored list, because initiators choose their own 
 _log = logging.getLogger(__name__)
 
 
+class _Stored(BaseModel):
+    """The stored document."""
+
+    boot_id: str
+    hosts: list[str]
+    lost: dict[str, FiniteFloat]
+
+
 @dataclass(slots=True)
 class _JournalLoss:
     """Lost writes that one disk's journal has revealed, and the initiators alerted so far."""
@@ -55,9 +65,13 @@ class LostWrites:
         self._boot_id = read_boot_id()
         self._document: Document = {"boot_id": self._boot_id, "hosts": [], "lost": {}}
         try:
-            self._document = store.load(DOCUMENT) or self._document
+            if stored := store.load(DOCUMENT):
+                self._document = _Stored.model_validate(stored).model_dump()
         except StateError as error:
             log_event(_log, logging.WARNING, "hosts_not_known", reason=error)
+        except ValidationError:
+            reason = f'the state document "{DOCUMENT}" has an invalid field'
+            log_event(_log, logging.WARNING, "hosts_not_known", reason=reason)
         hosts: list[str] = self._document["hosts"]
         self._used_at_s: dict[str, float] = {}  # by initiator
         self._lost_at: dict[str, float] = {**self._document["lost"]}  # time of detection

@@ -2,14 +2,16 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Self
+
+from pydantic import BaseModel, ConfigDict, ValidationError
 
 from .....backup.catalog import Absent
 from .....backup.destination import Backup
 from .....config.model import Config
-from .....state.store import Document, StateError, StateReader, StateStore
+from .....state.store import StateError, StateReader, StateStore
 
 INTERRUPTED = "it was interrupted before it finished"
 KEPT_TIMES = 8  # the number of times kept in `Results.times_s`
@@ -68,34 +70,52 @@ class Results:
 # The stored document
 
 
+class _Stored(BaseModel):
+    """The stored document. Keys that a newer version has added are ignored."""
+
+    model_config = ConfigDict(allow_inf_nan=False)
+
+    destinations: dict[str, Results] = {}
+    job_errors: dict[str, str] | None = None
+    # Older versions knew only the last destination.
+    folder: str | None = None
+    times_s: list[float] = []
+    error: str | None = None
+
+
+class _FormerJob(BaseModel):
+    """A job in the document "backup-jobs", where older versions stored its error."""
+
+    destination: str
+    error: str | None = None
+
+
+class _FormerJobs(BaseModel):
+    jobs: dict[str, _FormerJob] = {}
+
+
+def _load(state: StateReader) -> _Stored:
+    """Return the stored document, or an empty one if it is damaged."""
+    with suppress(StateError, ValidationError):
+        return _Stored.model_validate(state.load(_DOCUMENT) or {})
+    return _Stored()
+
+
 def load_results(state: StateReader) -> dict[str, Results]:
     """Return the results by destination. Blocking. A damaged document counts as none."""
-    with suppress(StateError):
-        document = state.load(_DOCUMENT) or {}
-        if "folder" in document:  # older versions knew only the last destination
-            return {document["folder"]: Results(document["times_s"], document.get("error"))}
-        destinations = document.get("destinations", {})
-        return {folder: _parse_results(stored) for folder, stored in destinations.items()}
-    return {}
-
-
-def _parse_results(stored: Document) -> Results:
-    """Decode one destination's results, ignoring keys that a newer version has added."""
-    names = {result_field.name for result_field in fields(Results)}
-    return Results(**{key: value for key, value in stored.items() if key in names})
+    stored = _load(state)
+    if stored.folder is not None:
+        return {stored.folder: Results(stored.times_s, stored.error)}
+    return stored.destinations
 
 
 def load_job_errors(state: StateReader) -> dict[str, str]:
     """Return why the last run of a job failed, by its destination. Blocking."""
-    with suppress(StateError):
-        document = state.load(_DOCUMENT) or {}
-        if "job_errors" in document:
-            return dict(document["job_errors"])
-    # Older versions stored these errors with the jobs' schedules.
-    with suppress(StateError, KeyError):
-        schedules = state.load("backup-jobs") or {}
-        jobs = schedules.get("jobs", {}).values()
-        return {job["destination"]: job["error"] for job in jobs if job.get("error") is not None}
+    if (job_errors := _load(state).job_errors) is not None:
+        return job_errors
+    with suppress(StateError, ValidationError):
+        jobs = _FormerJobs.model_validate(state.load("backup-jobs") or {}).jobs.values()
+        return {job.destination: job.error for job in jobs if job.error is not None}
     return {}
 
 
