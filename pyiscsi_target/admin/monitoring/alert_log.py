@@ -5,13 +5,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from ...log import log_event
-from .alerts.alert import KINDS, Alert
+from .alerts.alert import KINDS, Alert, AlertKey
 
 NO_NODE = "no node is connected"
 
 _log = logging.getLogger(__name__)
-
-_Key = tuple[str, str | None, str | None, str | None]  # kind, disk, initiator, cause
 
 
 @dataclass(slots=True)
@@ -31,16 +29,13 @@ class AlertLog:
     def __init__(self, is_off: Callable[[Alert], bool] = lambda alert: False) -> None:
         """`is_off` returns whether an alert has ended only because its cluster is off."""
         self._is_off = is_off
-        self._seen: dict[_Key, _Seen] = {}
+        self._seen: dict[AlertKey, _Seen] = {}
 
     def update(self, alerts: Iterable[Alert], now_s: float) -> tuple[list[Alert], list[Alert]]:
         """Take all current alerts, and return those that were raised and those that cleared."""
         begun, ended = [], []
         for alert in alerts:
-            # The cause of a disk's alert may change while the alert lasts.
-            cause = None if alert.disk else alert.cause
-            key = alert.kind, alert.disk, alert.initiator, cause
-            seen = self._seen.setdefault(key, _Seen(alert, now_s, now_s))
+            seen = self._seen.setdefault(alert.key, _Seen(alert, now_s, now_s))
             seen.last_s = now_s
             kind = KINDS[alert.kind]
             is_news = not seen.is_logged or alert.extent > seen.alert.extent

@@ -3,6 +3,7 @@
 Alerts that arrive within a few seconds share one notification, and at most one is sent per minute,
 so neither a node with many disks nor repeated denied logins cause a flood. A failed notification is
 retried with exponential backoff, only for the mailboxes or chats that have not received it.
+However often an alert ends and returns in the meantime, the last word on it is its current state.
 Deliveries run in threads with a timeout, so the server never waits for them.
 """
 
@@ -11,7 +12,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from ..control import ControlError, Json
 from ..control.command_line import command_line
 from ..control.requests import NotificationRequest, NotifyRequest
 from ..control.schema import Event, NotificationReport
-from .alerts.alert import CRITICAL, KINDS, Alert, summary
+from .alerts.alert import CRITICAL, KINDS, Alert, AlertKey, summary
 from .delivery import ALL, ENTRIES_MAX, TEST, Delivery, Entry, Severity, digest_of, reason_of
 from .history.last_run import LastRun
 from .short_names import shorten
@@ -34,6 +35,7 @@ COLLECT_S = 5.0  # alerts within this time share a notification
 INTERVAL_S = 60.0  # minimum time between two notifications
 RETRY_MAX_S = 3600.0
 KEPT_MAX = 1000  # alerts that wait for the next notification
+MISSED_MAX = 100  # failed notifications that are kept for a mailbox or chat
 # Saving `last_run` before a notification has this timeout, because the alert may be about a failure
 # of the state directory itself.
 _NOTE_S = 5.0
@@ -50,14 +52,6 @@ class LastDelivery(NamedTuple):
     error: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class _Backlog:
-    """The entries that each mailbox or chat of one recipient has not received, and why."""
-
-    entries: dict[str, list[Entry]]  # newest first
-    failure: str
-
-
 @dataclass(slots=True)
 class _Queue:
     """What has happened since the last notification."""
@@ -67,6 +61,28 @@ class _Queue:
     # The disks that have failed over, by (old owner, new owner).
     takeovers: dict[tuple[str, str], list[str]] = field(default_factory=dict)
     unclean_stop: str | None = None
+    delayed_since: str | None = None  # when its delivery first failed
+
+    def add(self, begun: list[Alert], ended: list[Alert]) -> None:
+        """Queue each alert once. An alert that has returned is no longer resolved."""
+        begun_keys = {alert.key for alert in begun}
+        ended_keys = {alert.key for alert in ended}
+        self.begun = [*_except(self.begun, begun_keys), *begun][:KEPT_MAX]
+        self.ended = [*_except(self.ended, begun_keys | ended_keys), *ended][:KEPT_MAX]
+
+    def add_takeover(self, old: str, new: str, what: str) -> None:
+        """Queue a failover, so that the last entry about `what` names its current owner."""
+        self.takeovers.setdefault((old, new), [])
+        owners = [*self.takeovers]
+        for later in owners[owners.index((old, new)) :]:
+            self.takeovers[later] = [other for other in self.takeovers[later] if other != what]
+        self.takeovers[old, new].append(what)
+        self.takeovers = {ends: taken for ends, taken in self.takeovers.items() if taken}
+
+    def before(self, newer: "_Queue") -> "_Queue":
+        """Return a copy without the alerts whose current state `newer` reports."""
+        keys = {alert.key for alert in (*newer.begun, *newer.ended)}
+        return replace(self, begun=_except(self.begun, keys), ended=_except(self.ended, keys))
 
     def initiators(self) -> set[str]:
         named = {alert.initiator for alert in (*self.begun, *self.ended) if alert.initiator}
@@ -87,7 +103,32 @@ class _Queue:
         critical = [_entry_of(alert, names) for alert in begun if alert.level == CRITICAL]
         warnings = [_entry_of(alert, names) for alert in begun if alert.level != CRITICAL]
         entries = critical + entries + warnings
-        return entries + [_entry_of_ended(alert, names) for alert in ended]
+        entries += [_entry_of_ended(alert, names) for alert in ended]
+        if self.delayed_since is None:
+            return entries
+        prefix = f"Delayed since {self.delayed_since}: "
+        return [entry._replace(text=prefix + entry.text) for entry in entries]
+
+
+@dataclass(frozen=True, slots=True)
+class _Backlog:
+    """What each mailbox or chat of one recipient has not received, and why."""
+
+    missed: dict[str, list[_Queue]]  # newest first
+    failure: str
+
+    def initiators(self) -> set[str]:
+        queues = [queue for missed in self.missed.values() for queue in missed]
+        return {initiator for queue in queues for initiator in queue.initiators()}
+
+
+def _except(alerts: list[Alert], keys: set[AlertKey]) -> list[Alert]:
+    """Return the alerts that neither have one of these keys, nor have worsened to one."""
+    return [
+        alert
+        for alert in alerts
+        if alert.key not in keys and (KINDS[alert.kind].worsens_to, *alert.key[1:]) not in keys
+    ]
 
 
 def _entry_of(alert: Alert, names: Mapping[str, str]) -> Entry:
@@ -131,32 +172,32 @@ class Notifier:
     def add(self, begun: Iterable[Alert], ended: Iterable[Alert], events: Iterable[Event]) -> None:
         """Queue alerts that began or ended, and the failovers among the new log `events`."""
         self._follow_config()
-        begun = [alert for alert in begun if self._is_news(alert)]
-        ended = [alert for alert in ended if self._is_news(alert)]
+        names = self.recipients()
+        begun = [alert for alert in begun if self._is_news(alert, names)]
+        ended = [alert for alert in ended if self._is_news(alert, names)]
         self.dismissed.clear()
-        if not (names := self.recipients()):
+        if not names:
             return
         queue, last_run = self._queue, self.last_run
         if last_run:
             begun = [alert for alert in begun if not last_run.is_repeat(alert.kind)]
-        for queued, alerts in ((queue.begun, begun), (queue.ended, ended)):
-            for alert in alerts:
-                if alert.kind != _FAILED or names - {alert.cause}:
-                    queued.append(alert)
-            del queued[KEPT_MAX:]
+            last_run.resolve({alert.kind for alert in ended})
+        if begun or ended:
+            queue.add(begun, ended)
         for event in events:
             if event["event"] == "takeover":
-                ends = str(event["from"]), str(event["to"])
-                queue.takeovers.setdefault(ends, []).append(f'disk "{event["disk"]}"')
+                queue.add_takeover(str(event["from"]), str(event["to"]), f'disk "{event["disk"]}"')
             elif event["event"] == "active" and event.get("instead_of"):
                 ends = f'gateway "{event["instead_of"]}"', f'Gateway "{event["gateway"]}"'
-                queue.takeovers.setdefault(ends, []).append("all disks")
+                queue.add_takeover(*ends, "all disks")
         if queue != _Queue() or (last_run and last_run.is_report_due()):
             self._pending.set()
 
-    def _is_news(self, alert: Alert) -> bool:
+    def _is_news(self, alert: Alert, recipients: set[str]) -> bool:
         if (alert.kind, alert.subject) in self.dismissed:
             return False
+        if alert.kind == _FAILED:
+            return bool(recipients - {alert.cause})
         return alert.kind != "unclean_stop"  # `last_run` decides when to report that
 
     def recipients(self) -> set[str]:
@@ -236,16 +277,16 @@ class Notifier:
         queue, self._queue = self._queue, _Queue()
         if self.last_run is not None:
             kinds = {alert.kind for alert in queue.begun}
+            report = partial(self.last_run.report, kinds, {alert.kind for alert in queue.ended})
             with suppress(TimeoutError):
                 async with asyncio.timeout(_NOTE_S):
-                    queue.unclean_stop = await run_in_thread(partial(self.last_run.report, kinds))
+                    queue.unclean_stop = await run_in_thread(report)
         if self._queue == _Queue():
             self._pending.clear()
-        recipients, names = self.recipients(), self.short_names(queue.initiators())
-        deliveries = [
-            self._deliver_to(recipient, queue.entries(recipient, names)) for recipient in recipients
-        ]
-        await asyncio.gather(*deliveries)
+        recipients = self.recipients()
+        missed = [backlog.initiators() for backlog in self._backlogs.values()]
+        names = self.short_names(queue.initiators().union(*missed))
+        await asyncio.gather(*(self._deliver_to(name, queue, names) for name in recipients))
         self._backlogs = {
             name: backlog for name, backlog in self._backlogs.items() if name in recipients
         }
@@ -254,10 +295,15 @@ class Notifier:
         self._backoff_s = next_s if self._backlogs else None
         await asyncio.sleep(INTERVAL_S)
 
-    async def _deliver_to(self, name: str, new: list[Entry]) -> None:
-        """Send each mailbox or chat of a recipient the new entries, and those it has missed."""
-        old = {ALL: [], **(self._backlogs[name].entries if name in self._backlogs else {})}
-        entries = {target: [*new, *backlog] for target, backlog in old.items() if new or backlog}
+    async def _deliver_to(self, name: str, new: _Queue, names: Mapping[str, str]) -> None:
+        """Send each mailbox or chat of a recipient what is new, and what it has missed."""
+        old = {ALL: [], **(self._backlogs[name].missed if name in self._backlogs else {})}
+        entries: dict[str, list[Entry]] = {}
+        for target, missed in old.items():
+            old[target] = [queue.before(new) for queue in missed]
+            queues = new, *old[target]
+            if found := [entry for queue in queues for entry in queue.entries(name, names)]:
+                entries[target] = found
         if not entries:
             return
         if not (failures := await self._send(name, entries)):
@@ -266,10 +312,10 @@ class Notifier:
         failure = reason_of(failures)
         log_event(_log, logging.WARNING, "not_told", notification=name or None, reason=failure)
         since = time.strftime("%Y-%m-%d %H:%M %Z")
-        delayed = [entry._replace(text=f"Delayed since {since}: {entry.text}") for entry in new]
+        delayed = [replace(new, delayed_since=since)] if new.entries(name, names) else []
         failed = old if ALL in failures else failures
-        missed = {target: [*delayed, *old.get(target, old[ALL])][:KEPT_MAX] for target in failed}
-        self._backlogs[name] = _Backlog(missed, failure)
+        kept = {target: [*delayed, *old.get(target, old[ALL])][:MISSED_MAX] for target in failed}
+        self._backlogs[name] = _Backlog(kept, failure)
 
     async def _send(self, name: str, entries: Mapping[str, list[Entry]]) -> Mapping[str, str]:
         """Send the entries of each target. Return the targets that failed, and why."""
@@ -277,9 +323,9 @@ class Notifier:
         if name == _PROGRAM:
             program = config.server.on_problem
             status, output = await self._run_program(entries[ALL])
-            # Show only the first word, because a command line in one string may contain a webhook
-            # URL.
-            failure = f"{program[0].partition(' ')[0]}: {output or f'exit status {status}'}"
+            # Show only the first word, and only the scheme of a URL, because it may be a webhook's.
+            shown = program[0].partition(" ")[0].partition("://")[0]
+            failure = f"{shown}: {output or f'exit status {status}'}"
             return {ALL: failure} if status else {}
         notification = config.notifications.get(name)
         if notification is None or not notification.secret.is_available:

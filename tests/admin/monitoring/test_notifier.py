@@ -14,7 +14,9 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control.requests import NotifyRequest
 from pyiscsi_target.admin.monitoring import delivery, notifier
+from pyiscsi_target.admin.monitoring.alert_log import AlertLog
 from pyiscsi_target.admin.monitoring.alerts.alert import Alert
+from pyiscsi_target.admin.monitoring.history.last_run import LastRun
 from pyiscsi_target.admin.monitoring.notifier import Notifier
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
@@ -172,3 +174,106 @@ async def test_a_failed_notification_is_an_alert_and_is_retried(tmp_path, monkey
     body = mail.read_text().partition("\n\n")[2]
     assert body.startswith("Delayed since ")
     assert body.count("No space.") == 1
+
+
+class Mailbox:
+    """A notifier whose program records the entries of each notification."""
+
+    def __init__(self, monkeypatch, state_dir=None):
+        config = Config.model_validate({"server": {"on_problem": ("true",)}})
+        self.notifier = Notifier(lambda: config)
+        self.status = 0
+        self._texts = []
+        monkeypatch.setattr(notifier, "INTERVAL_S", 0)
+        monkeypatch.setattr(self.notifier.delivery, "to_program", self._receive)
+        if state_dir is not None:
+            self.notifier.last_run = LastRun(state_dir)
+            self.notifier.last_run.begin(0.0, has_recipients=True)
+
+    def _receive(self, program, entries):
+        self._texts = [entry.text for entry in entries]
+        return self.status, ""
+
+    async def after(self, *steps):
+        """Return the notification after these alerts have begun ("+") and ended ("-")."""
+        for sign, alert in steps:
+            self.notifier.add([alert] if sign == "+" else [], [alert] if sign == "-" else [], [])
+        self._texts = []
+        await self.notifier._deliver()
+        return self._texts
+
+
+FULL = Alert("disk_full", "Full.", "Free some.", disk="data")
+OTHER_FULL = Alert("disk_full", "Logs full.", "Free some.", disk="logs")
+NEARLY_FULL = Alert("disk_nearly_full", "Nearly full.", "Free some.", disk="data")
+BEGUN, RESOLVED = "Critical: Full. Free some.", "Resolved: Full."
+
+
+@pytest.mark.parametrize(
+    ("signs", "texts"),
+    [
+        ("-+", [BEGUN]),
+        ("+-+", [BEGUN]),
+        ("-+-", [BEGUN, RESOLVED]),
+        ("+-+-", [BEGUN, RESOLVED]),
+    ],
+)
+async def test_last_word_on_a_flapping_alert_is_its_current_state(monkeypatch, signs, texts):
+    assert await Mailbox(monkeypatch).after(*((sign, FULL) for sign in signs)) == texts
+
+
+async def test_alert_that_returns_worse_is_not_resolved_but_that_of_another_disk_is(monkeypatch):
+    texts = await Mailbox(monkeypatch).after(("-", NEARLY_FULL), ("-", OTHER_FULL), ("+", FULL))
+    assert texts == [BEGUN, "Resolved: Logs full."]
+
+
+@pytest.mark.parametrize(("first", "then", "text"), [("-", "+", BEGUN), ("+", "-", RESOLVED)])
+async def test_delayed_entry_does_not_contradict_a_newer_one(monkeypatch, first, then, text):
+    mailbox = Mailbox(monkeypatch)
+    mailbox.status = 1
+    await mailbox.after((first, FULL), (first, OTHER_FULL))
+    await mailbox.after((then, FULL))
+    mailbox.status = 0
+    newer, older = await mailbox.after()
+    assert newer.startswith("Delayed since ")
+    assert newer.endswith(text)
+    assert "Logs full." in older
+    assert "Full." not in older
+
+
+@pytest.mark.parametrize("crashes_again", [False, True])
+async def test_resolved_alert_that_returns_after_a_crash_is_no_repeat(
+    tmp_path, monkeypatch, crashes_again
+):
+    for _ in range(2):  # the second start follows a crash
+        await Mailbox(monkeypatch, tmp_path).after(("+", FULL))
+    mailbox = Mailbox(monkeypatch, tmp_path)
+    assert await mailbox.after(("+", FULL)) == []
+    assert await mailbox.after(("-", FULL)) == [RESOLVED]
+    if crashes_again:
+        mailbox = Mailbox(monkeypatch, tmp_path)
+    assert await mailbox.after(("+", FULL)) == [BEGUN]
+
+
+async def test_last_failover_of_each_disk_names_its_owner(monkeypatch):
+    mailbox = Mailbox(monkeypatch)
+    moves = [("a", "b", "x"), ("a", "b", "y"), ("b", "a", "x"), ("b", "a", "y"), ("a", "b", "x")]
+    events: Any = [
+        {"event": "takeover", "from": old, "to": new, "disk": disk} for old, new, disk in moves
+    ]
+    mailbox.notifier.add([], [], events)
+    assert await mailbox.after() == [
+        'b has taken over disk "y", disk "x" from a.',
+        'a has taken over disk "y" from b.',
+    ]
+
+
+async def test_hung_disk_is_shown_immediately_but_sent_only_if_it_lasts(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        live.app._disks.by_name["disk"].hangs = True
+        [hang] = live.app.alerts.find()
+    log = AlertLog()
+    for alerts, now_s in (([hang], 0), ([hang], 14), ([], 15), ([hang], 20), ([hang], 49)):
+        assert log.update(alerts, now_s) == ([], [])
+    assert log.update([hang], 50) == ([hang], [])
+    assert log.update([], 51) == ([], [hang])

@@ -7,7 +7,7 @@ notifications all show every kind.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from ....util.long_lists import abbreviated
 from ....util.remedy import Remedy
@@ -98,6 +98,15 @@ KINDS: dict[str, Kind] = {
 # fmt: on
 
 
+class AlertKey(NamedTuple):
+    """What identifies an alert while it lasts, and again when it returns."""
+
+    kind: str
+    disk: str | None
+    initiator: str | None
+    cause: str | None
+
+
 @dataclass(frozen=True, slots=True)
 class Alert:
     """An alert: a condition that needs the operator's attention, and its remedy."""
@@ -119,13 +128,20 @@ class Alert:
     others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
     extent: int = 1  # how much has failed; the alert is reported again if this grows
     is_harmless: bool = False  # nothing is harmed now, so it is a warning whatever its kind
-    # How long to delay reporting this alert while a search may find a better remedy.
+    # How long the alert must last without interruption before it is reported, because it may end
+    # soon, or because a search may find a better remedy.
     settles_s: float = 0.0
     ended_because: str | None = None  # why it has ended, if it was not resolved
 
     @property
     def level(self) -> Level:
         return WARNING if self.is_harmless else KINDS[self.kind].level
+
+    @property
+    def key(self) -> AlertKey:
+        # The cause of a disk's alert may change while the alert lasts.
+        cause = None if self.disk else self.cause
+        return AlertKey(self.kind, self.disk, self.initiator, cause)
 
     @property
     def subject(self) -> str | None:

@@ -13,7 +13,7 @@ from ....storage.schemes import is_in_ceph
 from ....util import shell
 from ....util.remedy import Remedy
 from ....util.restart_command import restart_command
-from .alert import Alert
+from .alert import TRANSIENT_S, Alert
 from .lost_files import lost_file_alert
 from .reservations import ReservationAlerts
 
@@ -90,6 +90,7 @@ class DiskAlerts:
                 " affected.",
                 disk=name,
                 harm="it is not responding",
+                settles_s=TRANSIENT_S,  # a cheap drive stalls for seconds without being broken
             )
         if disk.unit.reservations.lost:
             yield Alert(

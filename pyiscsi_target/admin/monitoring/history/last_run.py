@@ -88,20 +88,25 @@ class LastRun:
         """Return whether a new alert only repeats one that was sent before the latest crash."""
         return kind in self._repeated_kinds and time.time() - self._record.started_s < STARTUP_S
 
-    def report(self, kinds: Set[str]) -> str | None:
-        """Record the `kinds` of alerts about to be sent, and return the crash report if it is due.
+    def resolve(self, kinds: Set[str]) -> None:
+        """Note that alerts of these kinds have ended, so that their return is no repeat."""
+        self._repeated_kinds -= kinds
 
-        The report is dropped if the record cannot be saved, because each new server would then
-        repeat it.
+    def report(self, kinds: Set[str], resolved: Set[str] = frozenset()) -> str | None:
+        """Record the kinds of alerts about to be sent, and return the crash report if it is due.
+
+        `kinds` have begun, and `resolved` have ended. The report is dropped if the record cannot be
+        saved, because each new server would then repeat it.
         """
         record = self._record
         if not self.is_report_due():
-            if self._is_quiet() and (new := kinds - {*record.reported_kinds}):
-                record.reported_kinds += new
+            reported = {*record.reported_kinds, *kinds} - resolved
+            if self._is_quiet() and reported != {*record.reported_kinds}:
+                record.reported_kinds = [*reported]
                 self._save()
             return None
         count, record.unreported = record.unreported, 0
-        record.reported_s, record.reported_kinds = time.time(), [*kinds]
+        record.reported_s, record.reported_kinds = time.time(), [*(kinds - resolved)]
         if not self._save():
             return None
         return f"{self._describe(count)} {ADVICE}"

@@ -99,7 +99,8 @@ async def test_losing_the_last_path_is_reported_and_resolves_nothing(cluster, mo
     for session in [await cluster.connect(B, portal) for portal in (0, 1)]:
         await cluster.end(session)
     monkeypatch.setattr(lost_paths, "KEPT_S", 0)
-    assert (cluster.alerts(), cluster.notified()) == ([("redundancy_lost", B)], (2, 0))
+    assert (cluster.alerts(), cluster.notified()) == ([("redundancy_lost", B)], (1, 0))
+    assert cluster.live.app.alerts.notifier._queue.begun[0].extent > 1  # it replaces the first
 
 
 @pytest.mark.slow
