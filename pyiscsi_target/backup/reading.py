@@ -24,7 +24,7 @@ from ..storage.dirty_bitmap import (
 )
 from ..storage.file.engine import FileIo
 from ..storage.file.errors import open_error
-from ..storage.file.file_system import reports_holes_reliably
+from ..storage.file.file_system import FUSE, file_system_type, reports_holes_reliably
 from ..storage.open import open_image
 from ..storage.raw import RawStore
 from ..storage.vhdx.metadata import read_header_and_metadata
@@ -227,6 +227,8 @@ async def _read_ahead(store: BackingStore | None, blocks: Sequence[int]) -> None
         return
     missing = dict.fromkeys(blocks, ALL_CHUNKS)  # the chunks that no child has supplied
     while isinstance(store, BlockImage) and isinstance(store.file, FileIo):
+        if file_system_type(store.file.fd) == FUSE:
+            return  # FUSE drops most hints, and the others split the reads that follow
         for block in filter(missing.get, blocks):
             with suppress(StorageError, OSError):
                 missing[block] = await _hint_block(store, store.file.fd, block, missing[block])

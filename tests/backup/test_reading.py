@@ -73,6 +73,15 @@ def test_each_file_is_read_ahead_in_turn_and_only_where_it_is_needed(chain, monk
     ]
 
 
+def test_nothing_is_read_ahead_on_fuse(chain, monkeypatch):
+    image, contents = chain
+    advised = []
+    monkeypatch.setattr(reading, "file_system_type", lambda fd: reading.FUSE)
+    monkeypatch.setattr(os, "posix_fadvise", lambda *arguments: advised.append(arguments[-1]))
+    assert asyncio.run(intact_content(image)) == contents[-1]
+    assert os.POSIX_FADV_WILLNEED not in advised
+
+
 def test_errors_while_reading_ahead_damage_nothing(chain, monkeypatch):
     def reject(fd, offset, length, advice):
         if advice == os.POSIX_FADV_WILLNEED:
