@@ -232,7 +232,7 @@ async def _copy(
     """Write the child's own data to the parent durably, and return the chunks that were written."""
     changed, crc = DirtyBitmap(), 0
     unchecked: list[tuple[int, int]] = []
-    unflushed = FlushBatch(max_writes=_WINDOW_PIECES)
+    unflushed = FlushBatch(max_writes=_WINDOW_PIECES, flush_s=space.flush_s())
     with closing(_Medium(child.file.name, is_cached=True)) as medium:
         async for offset, piece in child.own_pieces(0, child.size_bytes):
             if not len(unchecked) % _CHECKED_PIECES:

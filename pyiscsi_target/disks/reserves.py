@@ -74,4 +74,5 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
         device: max(least_reserve_bytes(total), min(wanted.get(device, 0), total // 4))
         for device, total in dict(totals).items()
     }
-    return reserves, allocated
+    devices = [disk.device for disk in disks.by_name.values() if disk.device is not None]
+    return dict.fromkeys(devices, 0) | reserves, allocated

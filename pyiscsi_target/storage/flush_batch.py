@@ -19,6 +19,10 @@ FLUSH_S = 0.125
 # How long one flush of a sequential copy to a new file should take. The drive serves other disks
 # between two such flushes, so they can be longer, which saves time on an SSD.
 COPY_FLUSH_S = 0.25
+# How long one flush should take on a drive that no disk waits for. A cheap drive needs more than
+# `FLUSH_S` for any flush, so its batches would never grow. A limit remains, because the drives of
+# two file systems cannot always be told apart.
+SEPARATE_FLUSH_S = 2.0
 SEEK_BYTES = 512 << 10  # about what a hard disk could have written during a seek
 MIN_COST_BYTES = 8 << 20  # smaller batches would not help a drive whose every flush is slow
 # A batch is at most this many times as large as the previous one, because background write-back can

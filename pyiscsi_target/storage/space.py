@@ -19,11 +19,16 @@ from ..util.sizes import format_size
 from ..util.threads import run_in_thread
 from .base import StorageError, StorageFault
 from .directories import nearest_existing
+from .file.drives import drives_below
 from .file.errors import open_error
 from .file.file_system import may_compress
+from .flush_batch import FLUSH_S, SEPARATE_FLUSH_S
 
 Reserves = Mapping[int, int]
-"""The bytes that must stay free for the server's disks, by the `st_dev` of their file system."""
+"""The bytes that must stay free for the server's disks, by the `st_dev` of their file system.
+
+A block device that is served has an entry of 0, so the keys cover every drive that hosts wait for.
+"""
 
 # The space to keep free on a file system with state or disks, but at most a tenth of its size.
 RESERVE_BYTES = 1 << 30
@@ -76,7 +81,20 @@ class SpacePlan:
             directory = self._directory()
             device, free_bytes = directory.stat().st_dev, shutil.disk_usage(directory).free
         reserve_bytes = self._reserve_bytes(device, free_bytes)
-        return replace(self, reserves={device: min(reserve_bytes, free_bytes // 2)})
+        reserves = dict.fromkeys(self.reserves, 0)  # `flush_s` needs the devices
+        if reserve_bytes:
+            reserves[device] = min(reserve_bytes, free_bytes // 2)
+        return replace(self, reserves=reserves)
+
+    def flush_s(self) -> float:
+        """Return how long each flush of the operation should take. Blocking.
+
+        Flushes must be short if the drive has a disk or the state directory, or if that is unknown.
+        """
+        with self._errors():
+            own = drives_below(self._directory().stat().st_dev)
+            is_shared = any(own & drives_below(device) for device in self.reserves)
+        return FLUSH_S if is_shared or not self.reserves else SEPARATE_FLUSH_S
 
     def spare_bytes(self) -> int:
         """Return how much can be written now. It is negative below the reserve. Blocking."""

@@ -10,6 +10,7 @@ from pyiscsi_target.backup import merging, output_file, pruning
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.backup.restore.in_place import Overwriter
 from pyiscsi_target.storage.dirty_bitmap import CHUNK_BYTES
+from pyiscsi_target.storage.flush_batch import SEPARATE_FLUSH_S
 from pyiscsi_target.storage.space import SpacePlan
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from pyiscsi_target.util.errors import ExpectedError
@@ -30,9 +31,17 @@ class Inline(Executor):
         return future
 
 
-def test_backup_is_synced_in_batches(tmp_path, monkeypatch):
+@pytest.fixture(params=["shared drive", "separate drive"])
+def flushes(request, monkeypatch):
+    """A drive whose full batch takes as long as a flush may take there."""
+    if request.param == "shared drive":
+        return TimedFlushes(monkeypatch)
+    monkeypatch.setattr(SpacePlan, "flush_s", lambda self: SEPARATE_FLUSH_S)
+    return TimedFlushes(monkeypatch, SEPARATE_FLUSH_S)
+
+
+def test_backup_is_synced_in_batches(tmp_path, monkeypatch, flushes):
     monkeypatch.setattr(output_file, "ThreadPoolExecutor", lambda *arguments: Inline())
-    flushes = TimedFlushes(monkeypatch)
     flushes.count_writes(output_file, "_write_all")
     flushes.count_flushes(output_file, "sync_file")
     with output_file.OutputFile(tmp_path / "copy", SpacePlan(tmp_path, "the backup", {})) as file:
@@ -73,8 +82,8 @@ def remove_oldest(lab, progress):
         pruning.Pruner(backups, {}, lambda level, text: None, {}).remove(backups[-1].path, progress)
 
 
-def test_pruning_flushes_each_batch_before_it_reads_it_back(lab, monkeypatch):
-    flushes, read_back, checks = TimedFlushes(monkeypatch), merging._read_back, []
+def test_pruning_flushes_each_batch_before_it_reads_it_back(lab, monkeypatch, flushes):
+    read_back, checks = merging._read_back, []
 
     async def record(disk, ranges, crc):
         checks.append((len(ranges), flushes.batches[-1]))
