@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from socket import gethostname
 
-from .. import __version__
 from ..config.load import load_config
 from ..config.model import Config
 from ..config.pipe import base_dir_of
@@ -19,6 +18,7 @@ from ..state.state_file import encode
 from ..state.store import StateReader
 from ..storage.base import StorageError, StorageFault
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
+from ..storage.file.errors import FAT_LIMIT, is_on_fat
 from ..storage.file_names import why_unfit_for_backups
 from ..storage.formats import ImageFormat
 from ..storage.images.inspect import data_bytes_at_most
@@ -170,9 +170,8 @@ class Job:
             elif self.format == "raw" and not self.file_system.fits_raw(
                 disk.size_bytes, reserve_bytes
             ):
-                too_large[disk.name] = (
-                    f'a raw image of {size} does not fit there; choose the format "vhdx"'
-                )
+                advice = FAT_LIMIT if is_on_fat(self.destination) else 'choose the format "vhdx"'
+                too_large[disk.name] = f"a raw image of {size} does not fit there; {advice}"
         return too_large
 
     def most_bytes(self, served: PointInTime) -> int:
@@ -287,6 +286,8 @@ def write_backup(
         if not job.selected:
             missing |= dict.fromkeys(others, "it is not being served yet")
         require_some_disk(disks, missing)
+        from .. import __version__  # slow: runs git in a clone
+
         manifest = Manifest(
             id=job.id,
             destination=job.destination_id,

@@ -99,6 +99,10 @@ class NoThread(StorageError):
     """A request has failed because the system lets this process start no more threads."""
 
 
+class FileTooLarge(StorageError):
+    """A file has reached the largest size that its file system allows, whatever space is free."""
+
+
 class FlushFailed(StorageError):
     """A flush has failed, so cached writes may be lost and every later flush fails too."""
 

@@ -36,7 +36,7 @@ from .file.allocation import (
     set_length,
 )
 from .file.engine import FileIo
-from .file.errors import open_error
+from .file.errors import FAT_LIMIT, is_on_fat, open_error
 from .file.file_system import is_copy_on_write
 from .file.locks import Locks, open_locked, require_no_writer
 from .file.new_file import TEMPORARY_PREFIX
@@ -403,9 +403,11 @@ def _require_length(image: Path, size_bytes: int) -> None:
         except OSError as error:
             if error.errno not in (errno.EFBIG, errno.EINVAL):
                 raise
+            advice = "use a .vhdx image, which grows as it is written"
+            if is_on_fat(image):
+                advice = FAT_LIMIT
             message = (
-                f"{image}: its file system does not support files of {size_bytes} bytes; use a"
-                " .vhdx image, which grows as it is written"
+                f"{image}: its file system does not support files of {size_bytes} bytes; {advice}"
             )
             raise StorageError(StorageFault.INVALID, message) from error
 

@@ -85,6 +85,9 @@ _final_path = _function("GetFinalPathNameByHandleW", DWORD, HANDLE, wintypes.LPW
 _volume_information = _function(
     "GetVolumeInformationByHandleW", BOOL, HANDLE, LPVOID, DWORD, *[_COUNT] * 3, LPVOID, DWORD
 )
+_volume_information_at = _function(
+    "GetVolumeInformationW", BOOL, LPCWSTR, LPVOID, DWORD, *[_COUNT] * 3, LPVOID, DWORD
+)
 _stored_size = _function("GetCompressedFileSizeW", DWORD, LPCWSTR, _COUNT)
 _get_information = _function("GetFileInformationByHandleEx", BOOL, HANDLE, DWORD, LPVOID, DWORD)
 
@@ -295,6 +298,14 @@ def local_file_system(fd: int) -> str:
         if not path_of(fd).startswith("\\\\?\\UNC\\"):
             return _volume(fd)[0]
     return ""
+
+
+def file_system_at(path: Path) -> str:
+    """Return the name of the file system that has a path, or "" if it is unknown."""
+    name = ctypes.create_unicode_buffer(wintypes.MAX_PATH + 1)
+    root = Path(os.path.realpath(path)).anchor
+    _volume_information_at(root, None, 0, None, None, None, name, len(name))
+    return name.value
 
 
 def has_acls(fd: int) -> bool:

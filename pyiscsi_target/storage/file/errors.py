@@ -1,10 +1,13 @@
 """Maps errno values to `StorageFault`."""
 
 import errno
+import sys
+from pathlib import Path
 
+from ...linux.mount_table import mount_at
 from ...util.files import OpenedExclusively
 from ...util.os_errors import reason
-from ..base import StorageError, StorageFault
+from ..base import FileTooLarge, StorageError, StorageFault
 from ..devices.refusals import why_refused
 
 FAULTS: dict[int, StorageFault] = {
@@ -50,6 +53,33 @@ _OPENED_EXCLUSIVELY = (
     " file), or dismount it (Dismount-DiskImage)"
 )
 
+FAT_LIMIT = "FAT32 limits files to 4 GiB, so use another file system, such as ext4 or NTFS"
+# A share or a FUSE file system does not show what it is stored on.
+_UNKNOWN_LIMIT = (
+    "the file system limits the size of files, as FAT32 does to 4 GiB, so use another one"
+)
+_ERROR_FILE_TOO_LARGE = 223  # a Windows error, which Python reports as EINVAL
+
+
+def is_on_fat(path: Path) -> bool:
+    """Return whether a path, which need not exist, is on FAT32 or an older FAT. Blocking."""
+    if sys.platform == "win32":
+        from ...windows.files import file_system_at
+
+        return file_system_at(path) in ("FAT32", "FAT")
+    mount = mount_at(path)
+    return mount is not None and mount.fs_type in ("vfat", "msdos")
+
+
+def _size_limit(error: OSError, name: str) -> str | None:
+    """Describe the file system's limit on the size of a file, if that has caused the error."""
+    if error.errno == errno.EFBIG or getattr(error, "winerror", None) == _ERROR_FILE_TOO_LARGE:
+        return FAT_LIMIT if is_on_fat(Path(name)) else _UNKNOWN_LIMIT
+    # Windows reports FAT's limit with the same error as a full drive.
+    if sys.platform == "win32" and error.errno == errno.ENOSPC and is_on_fat(Path(name)):
+        return FAT_LIMIT
+    return None
+
 
 def storage_error(
     error: OSError, action: str, name: str, offset_bytes: int | None = None
@@ -57,7 +87,11 @@ def storage_error(
     """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
     fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
-    failure = StorageError(fault, f"{action}{where}: {reason(error)}", offset_bytes, subject=name)
+    message = f"{action}{where}: {reason(error)}"
+    if limit := _size_limit(error, name):
+        message = f"{message.removesuffix('.')}; {limit}"
+        return FileTooLarge(StorageFault.OUT_OF_SPACE, message, offset_bytes, subject=name)
+    failure = StorageError(fault, message, offset_bytes, subject=name)
     # These errors mean that a network share has lost the file's handle.
     failure.is_permanent = error.errno in (errno.ESTALE, errno.EBADF)
     return failure
@@ -68,4 +102,6 @@ def open_error(error: OSError, name: str) -> StorageError:
     if isinstance(error, OpenedExclusively):
         return StorageError(StorageFault.BUSY, _OPENED_EXCLUSIVELY, subject=name)
     fault = OPEN_FAULTS.get(error.errno or 0, StorageFault.INVALID)
+    if limit := _size_limit(error, name):
+        return FileTooLarge(fault, f"{reason(error).removesuffix('.')}; {limit}", subject=name)
     return StorageError(fault, why_refused(error) or reason(error), subject=name)

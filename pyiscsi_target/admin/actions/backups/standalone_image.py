@@ -14,6 +14,7 @@ from ....config.pipe import base_dir_of
 from ....config.values import format_size
 from ....storage.base import ImageKind
 from ....storage.create import NewImage, require_possible
+from ....storage.file.errors import FAT_LIMIT, is_on_fat
 from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.space import SpacePlan
@@ -33,10 +34,11 @@ def require_room(
     drive = FileSystem.probe(next(parent for parent in file.parents if parent.is_dir()))
     reserve_bytes = space.reserves.get(drive.device, 0)
     if disk.image_format is ImageFormat.RAW and not drive.fits_raw(size_bytes, reserve_bytes):
-        raise ExpectedError(
-            f"{file}: a raw image of {format_size(size_bytes)} does not fit"
-            ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
-        )
+        advice = 'in the config, give the disk a .vhdx path and format = "vhdx"'
+        if is_on_fat(file):
+            advice = FAT_LIMIT
+        size = format_size(size_bytes)
+        raise ExpectedError(f"{file}: a raw image of {size} does not fit there; {advice}")
     require_space(space, [(image, wanted)], drive, context.inform)
 
 
