@@ -209,10 +209,10 @@ async def _wait_for_running_commands(disks: Sequence[ServedDisk]) -> list[Served
             return oldest_s
         return began_s if disk.hangs else inf  # an idle disk hangs if its probe does
 
+    awaited = {disk for disk in disks if waiting_since_s(disk) > began_s - LONG_COMMAND_S}
     while True:
         busy = [disk for disk in disks if waiting_since_s(disk) <= began_s]
-        may_recover = any(waiting_since_s(disk) > began_s - LONG_COMMAND_S for disk in busy)
-        if not may_recover or monotonic() >= began_s + LONG_COMMAND_S:
+        if awaited.isdisjoint(busy) or monotonic() >= began_s + LONG_COMMAND_S:
             return busy
         if (report := on_progress.get()) is not None:
             report(0, 0)  # raises if the client has left, or if the server is stopping
