@@ -191,8 +191,9 @@ async def _read(
     entry = image.entry
     records, whole_digest = Records(read_records(image.path, entry.size_bytes)), sha256()
     upcoming = selected.blocks()
+    reads_ahead = whole_blocks and _gains_from_read_ahead(store)
     for index, block in enumerate(selected.blocks()):
-        if whole_blocks and index % _AHEAD_BLOCKS == 0:
+        if reads_ahead and index % _AHEAD_BLOCKS == 0:
             await _read_ahead(store, [*islice(upcoming, _AHEAD_BLOCKS)])
         offset = block * BLOCK_BYTES
         data = memoryview(bytearray(min(BLOCK_BYTES, entry.size_bytes - offset)))
@@ -217,18 +218,24 @@ async def _read(
         check.problem = f"its checksum file {checksum_file(image.path).name} is damaged"
 
 
+def _gains_from_read_ahead(store: BackingStore) -> bool:
+    """Return whether a store is a chain whose file system follows read-ahead hints.
+
+    FUSE drops most hints, and the others split the reads that follow.
+    """
+    if not (hasattr(os, "posix_fadvise") and isinstance(store, BlockImage) and store.parent):
+        return False
+    return isinstance(store.file, FileIo) and file_system_type(store.file.fd) != FUSE
+
+
 async def _read_ahead(store: BackingStore | None, blocks: Sequence[int]) -> None:
     """Start reading these blocks of a chain into the page cache, one file after the other.
 
     Otherwise a hard disk would seek to every file for every block. Errors are ignored, because the
     reads that follow find out which chunks they affect.
     """
-    if not (hasattr(os, "posix_fadvise") and isinstance(store, BlockImage) and store.parent):
-        return
     missing = dict.fromkeys(blocks, ALL_CHUNKS)  # the chunks that no child has supplied
     while isinstance(store, BlockImage) and isinstance(store.file, FileIo):
-        if file_system_type(store.file.fd) == FUSE:
-            return  # FUSE drops most hints, and the others split the reads that follow
         for block in filter(missing.get, blocks):
             with suppress(StorageError, OSError):
                 missing[block] = await _hint_block(store, store.file.fd, block, missing[block])
