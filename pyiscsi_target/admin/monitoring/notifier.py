@@ -58,8 +58,8 @@ class _Queue:
 
     begun: list[Alert] = field(default_factory=list)
     ended: list[Alert] = field(default_factory=list)
-    # The disks that have failed over, by (old owner, new owner).
-    takeovers: dict[tuple[str, str], list[str]] = field(default_factory=dict)
+    # The disks that have failed over, as an ordered set, by (old owner, new owner).
+    takeovers: dict[tuple[str, str], dict[str, None]] = field(default_factory=dict)
     unclean_stop: str | None = None
     delayed_since: str | None = None  # when its delivery first failed
 
@@ -72,11 +72,11 @@ class _Queue:
 
     def add_takeover(self, old: str, new: str, what: str) -> None:
         """Queue a failover, so that the last entry about `what` names its current owner."""
-        self.takeovers.setdefault((old, new), [])
+        self.takeovers.setdefault((old, new), {})
         owners = [*self.takeovers]
         for later in owners[owners.index((old, new)) :]:
-            self.takeovers[later] = [other for other in self.takeovers[later] if other != what]
-        self.takeovers[old, new].append(what)
+            self.takeovers[later].pop(what, None)
+        self.takeovers[old, new][what] = None
         self.takeovers = {ends: taken for ends, taken in self.takeovers.items() if taken}
 
     def before(self, newer: "_Queue") -> "_Queue":
@@ -94,7 +94,7 @@ class _Queue:
         if self.unclean_stop:
             entries.append(Entry(f"Warning: {self.unclean_stop}", Severity.FAILURE))
         for (old, new), what in self.takeovers.items():
-            text = f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
+            text = f"{new} has taken over {', '.join([*what][:ENTRIES_MAX])} from {old}."
             entries.append(Entry(one_line(shorten(text, names)), Severity.WARNING))
         own_failure = _FAILED, name
         begun = summary(alert for alert in self.begun if (alert.kind, alert.cause) != own_failure)

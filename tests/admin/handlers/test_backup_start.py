@@ -12,6 +12,7 @@ from pyiscsi_target.admin.control.requests import BackupRequest
 from pyiscsi_target.admin.handlers import backup
 from pyiscsi_target.backup.portable import LOCAL_DOCUMENTS
 from pyiscsi_target.client.cdbs import write_16
+from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.scsi.scheduling.task_set import TaskSet
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB, config_of, serving
@@ -118,3 +119,11 @@ async def test_only_a_damaged_document_that_it_stores_stops_a_backup(tmp_path):
         zero("luns")
         with pytest.raises(ControlError, match='"luns" cannot be read'):
             await start_backup(live)
+
+
+async def test_backup_learns_which_block_devices_are_served(tmp_path, monkeypatch):
+    """Its flushes must be short on their drives."""
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        monkeypatch.setattr(ServedDisk, "check_file", lambda self: None)  # a probe would reset it
+        live.app._disks.by_name["data"].device = 123456789
+        assert (123456789, 0) in (await start_backup(live))["reserves"]
