@@ -24,7 +24,7 @@ from ..storage.dirty_bitmap import (
 )
 from ..storage.file.engine import FileIo
 from ..storage.file.errors import open_error
-from ..storage.file.file_system import reports_holes_reliably
+from ..storage.file.file_system import FUSE, file_system_type, reports_holes_reliably
 from ..storage.open import open_image
 from ..storage.raw import RawStore
 from ..storage.vhdx.metadata import read_header_and_metadata
@@ -191,8 +191,9 @@ async def _read(
     entry = image.entry
     records, whole_digest = Records(read_records(image.path, entry.size_bytes)), sha256()
     upcoming = selected.blocks()
+    reads_ahead = whole_blocks and _gains_from_read_ahead(store)
     for index, block in enumerate(selected.blocks()):
-        if whole_blocks and index % _AHEAD_BLOCKS == 0:
+        if reads_ahead and index % _AHEAD_BLOCKS == 0:
             await _read_ahead(store, [*islice(upcoming, _AHEAD_BLOCKS)])
         offset = block * BLOCK_BYTES
         data = memoryview(bytearray(min(BLOCK_BYTES, entry.size_bytes - offset)))
@@ -217,14 +218,22 @@ async def _read(
         check.problem = f"its checksum file {checksum_file(image.path).name} is damaged"
 
 
+def _gains_from_read_ahead(store: BackingStore) -> bool:
+    """Return whether a store is a chain whose file system follows read-ahead hints.
+
+    FUSE drops most hints, and the others split the reads that follow.
+    """
+    if not (hasattr(os, "posix_fadvise") and isinstance(store, BlockImage) and store.parent):
+        return False
+    return isinstance(store.file, FileIo) and file_system_type(store.file.fd) != FUSE
+
+
 async def _read_ahead(store: BackingStore | None, blocks: Sequence[int]) -> None:
     """Start reading these blocks of a chain into the page cache, one file after the other.
 
     Otherwise a hard disk would seek to every file for every block. Errors are ignored, because the
     reads that follow find out which chunks they affect.
     """
-    if not (hasattr(os, "posix_fadvise") and isinstance(store, BlockImage) and store.parent):
-        return
     missing = dict.fromkeys(blocks, ALL_CHUNKS)  # the chunks that no child has supplied
     while isinstance(store, BlockImage) and isinstance(store.file, FileIo):
         for block in filter(missing.get, blocks):
