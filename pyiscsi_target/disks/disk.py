@@ -81,6 +81,7 @@ class ServedDisk:
         self.lost_files: tuple[LostFile, ...] = ()
         self._record_probe(ProbeResult(0))
         self.hangs = False  # a command has been outstanding for too long
+        self.hangs_since_s = 0.0  # the monotonic time at which the latest hang began
         self.free_space = FreeSpace(unit)
         self._refused_bytes = 0  # a size to which the disk could not be expanded
         self._accepted_bytes: int | None = None  # a truncated size that may be served

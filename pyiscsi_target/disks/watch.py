@@ -77,6 +77,7 @@ class DiskWatch:
                 waited_s = max(waited_s, probed_s)
             if waited_s > HANGS_S and not disk.hangs:
                 disk.hangs = True
+                disk.hangs_since_s = monotonic() - waited_s
                 log_event(
                     _log,
                     logging.WARNING,

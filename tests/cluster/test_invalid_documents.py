@@ -8,8 +8,9 @@ from pyiscsi_target.admin.monitoring.alerts.last_backups.results import (
     load_job_errors,
     load_results,
 )
+from pyiscsi_target.disks.identity.document import load_records
 from pyiscsi_target.server.identity.clone_detection import has_moved
-from pyiscsi_target.state.store import StateReader, StateStore
+from pyiscsi_target.state.store import DamagedState, StateReader, StateStore
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.live import config_of, serving
 
@@ -72,3 +73,8 @@ async def test_server_replaces_a_place_whose_files_are_zeroed(tmp_path):
 def test_invalid_results_of_backups_count_as_none(tmp_path, document):
     state = save(tmp_path, **{"backups": document, "backup-jobs": {"jobs": {"nightly": 1}}})
     assert (load_results(state), load_job_errors(state)) == ({}, {})
+
+
+def test_invalid_identities_do_not_count_as_none(tmp_path):
+    with pytest.raises(DamagedState):
+        load_records(save(tmp_path, identities={"disks": ["data"]}))

@@ -106,7 +106,7 @@ async def test_next_flush_of_the_node_reports_a_failed_background_flush(tmp_path
         monkeypatch.setattr(BlockingFile, "sync", fail_once)
         await scatter(node, range(MIN_REGIONS))
         await live.until(lambda: bool(live.events("disk_error")))
-        with pytest.raises(CommandFailed, match="WRITE.ERROR"):
+        with pytest.raises(CommandFailed, match="MEDIUM ERROR"):
             await node.flush(DATA)
         await live.app._disks.by_name["data"].close()
         live.records.clear()

@@ -207,7 +207,7 @@ async def _wait_for_running_commands(disks: Sequence[ServedDisk]) -> list[Served
     def waiting_since_s(disk: ServedDisk) -> float:
         if (oldest_s := disk.unit.tasks.oldest_s()) is not None:
             return oldest_s
-        return began_s if disk.hangs else inf  # an idle disk hangs if its probe does
+        return disk.hangs_since_s if disk.hangs else inf  # an idle disk hangs if its probe does
 
     awaited = {disk for disk in disks if waiting_since_s(disk) > began_s - LONG_COMMAND_S}
     while True:

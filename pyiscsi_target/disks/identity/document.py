@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from ...state.store import Document, StateError, StateReader, StateStore
+from ...state.store import DamagedState, Document, StateError, StateReader, StateStore
 from ...storage.devices.identity import DeviceIdentity
 
 DOCUMENT = "identities"
@@ -162,7 +162,11 @@ Records = dict[str, IdentityRecord]
 
 def load_records(state: StateReader) -> Records:
     """Return the records by disk name, including former disks. Blocking. Raises StateError."""
-    entries = entries_in(state.load(DOCUMENT))
+    document = state.load(DOCUMENT) or {}
+    # If this counted as empty, every disk would silently get a new identity.
+    if not isinstance(document.get("disks", {}), dict):
+        raise DamagedState(f'the state document "{DOCUMENT}" has an invalid field')
+    entries = entries_in(document)
     return {name: parse_record(name, entry) for name, entry in entries.items()}
 
 

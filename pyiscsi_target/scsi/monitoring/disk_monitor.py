@@ -5,7 +5,7 @@ from math import inf
 from time import monotonic, time
 
 from ...log import log_bug_once, log_event, never_raises
-from ...storage.base import NoThread, StorageError, StorageFault
+from ...storage.base import FileTooLarge, NoThread, StorageError, StorageFault
 from ..reservations import Request, ServiceAction, State
 from ..settings import DiskSettings
 from ..task import Nexus
@@ -38,6 +38,7 @@ class DiskMonitor:
         self.last_failure: tuple[str, bool, float] | None = None  # reason, permanent, Unix time
         self.lacked_thread = False  # whether `last_failure` was caused by the lack of a thread
         self.last_out_of_space: tuple[str, float] | None = None  # reason, Unix time
+        self.is_file_too_large = False  # whether that was the file system's limit on one file
         self.writing_hosts = WritingHosts()
         self.failover_watch = FailoverWatch(name)
 
@@ -107,6 +108,7 @@ class DiskMonitor:
         log_event(logger, logging.ERROR, "disk_error", disk=self._name, reason=error)
         if error.fault is StorageFault.OUT_OF_SPACE and not error.is_permanent:
             self.last_out_of_space = str(error), time()
+            self.is_file_too_large = isinstance(error, FileTooLarge)
         elif self.last_failure is None or not self.last_failure[1]:
             self.last_failure = str(error), error.is_permanent, time()
             self.lacked_thread = isinstance(error, NoThread)

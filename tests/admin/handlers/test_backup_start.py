@@ -13,6 +13,7 @@ from pyiscsi_target.admin.handlers import backup
 from pyiscsi_target.backup.portable import LOCAL_DOCUMENTS
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.disks.disk import ServedDisk
+from pyiscsi_target.disks.watch import DiskWatch
 from pyiscsi_target.scsi.scheduling.task_set import TaskSet
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB, config_of, serving
@@ -86,6 +87,18 @@ async def test_disk_that_has_hung_for_long_does_not_delay_the_backup(tmp_path, m
         write.ahead_s = backup.LONG_COMMAND_S
         assert [*(await start_backup(write.live))["not_ready"]] == ["data"]
         assert write.polls == 0
+
+
+@pytest.mark.parametrize(("probed_s", "omitted"), [(7, []), (3600, ["data"])])
+async def test_idle_disk_whose_probe_hangs_is_awaited_unless_it_has_hung_for_long(
+    tmp_path, probed_s, omitted
+):
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        disk, watch = live.app._disks.by_name["data"], DiskWatch(live.app._disks)
+        watch._in_check[disk] = time.monotonic() - probed_s
+        watch.check_answers()
+        on_progress.set(lambda done, total: setattr(disk, "hangs", False))
+        assert [*(await start_backup(live))["not_ready"]] == omitted
 
 
 async def test_later_commands_do_not_prolong_the_wait(tmp_path, monkeypatch):

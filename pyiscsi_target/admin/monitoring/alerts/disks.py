@@ -176,6 +176,8 @@ class DiskAlerts:
         if time.time() - time_s >= ERRORS_S:
             self._shortages.pop(disk.name, None)
             return None
+        if disk.unit.monitor.is_file_too_large:  # no amount of free space ends this failure
+            return reason
         free_bytes = disk.available_bytes or 0
         limit_bytes = disk.config.space_limit
         shortage = self._shortages.setdefault(disk.name, _Shortage(limit_bytes, free_bytes))
@@ -193,6 +195,15 @@ class DiskAlerts:
             return
         failure = self._failure_for_space(disk)
         if failure is None and not _is_low_on_space(disk):
+            return
+        if failure is not None and disk.unit.monitor.is_file_too_large:
+            yield Alert(
+                "disk_full",
+                f'The image of disk "{disk.name}" cannot grow, so writes fail: {failure}.',
+                'Follow "Moving a disk to another drive" in the manual.',
+                disk=disk.name,
+                harm="its image cannot grow, so writes fail",
+            )
             return
         free_bytes = disk.available_bytes or 0
         # `summary` merges the alerts of all images in a directory. A disk with a `space_limit`

@@ -16,6 +16,7 @@ from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.target.login import NO_TARGET
 from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.file.errors import storage_error
 from pyiscsi_target.util.remedy import Remedy
 from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
@@ -132,6 +133,18 @@ def test_merged_entry_offers_only_the_remedies_of_all_its_disks():
     alerts = [Alert("disk_not_ready", "", "", disk=disk, others=offers[disk]) for disk in offers]
     (entry,) = summary(alerts)
     assert entry.others == [common]
+
+
+async def test_image_at_the_size_limit_needs_another_file_system_not_free_space(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        live.allowed_error = "disk_error"
+        for number, is_limit in ((errno.EFBIG, True), (errno.ENOSPC, False)):
+            error = storage_error(OSError(number, "failed"), "write", str(tmp_path / "disk.img"))
+            live.app._units["disk"].storage_failure(error, writing=True)
+            [alert] = live.app.alerts.find()
+            assert alert.kind == "disk_full"
+            assert ("4 GiB" in alert.text) == is_limit
+            assert ("Free up space" in alert.remedy) != is_limit
 
 
 async def test_each_missing_portal_is_notified(tmp_path):
