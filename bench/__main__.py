@@ -62,6 +62,7 @@ MEASUREMENTS = {
     "first-writes": image_formats.first_writes,
     "snapshot-deletion": snapshot_deletion.snapshot_deletion,
     "hard-disk-deletion": hard_disk.commits_during_deletion,
+    "hard-disk-copy": hard_disk.longest_command_of_copy,
     "snapshot-pause": snapshot_pause.snapshot_pause,
     "qemu-nbd": image_formats.compare_with_qemu_nbd,
     "reload-latency": reload_latency.reload_latency,
