@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from pyiscsi_target.storage.images.snapshot_marks import read_label
 from tests.releases import served
 from tests.releases.sources import server_of, source_of
 from tests.support.servers.server import ROOT, TARGET, portals_of
@@ -206,6 +207,15 @@ def test_older_server_refuses_to_restore_reservations(folder):
     assert "kept" in run("disk", "snapshots", "raw", *config)
     restore = "disk", "restore", "new", "raw", "--with-reservations", *config
     assert "no readable record" in run(*restore, status=1)
+
+
+def test_previous_release_keeps_the_length_in_a_raw_snapshots_label(folder):
+    (folder / "data.img").write_bytes(bytes(4096))
+    run("disk", "snapshot", "one", folder / "data.img", "--description", "kept")
+    commands = ["disk restore one data.img", "disk change-snapshot one data.img --description new"]
+    run_commands(source_of(PREVIOUS), folder, commands)
+    label = read_label(folder / "data@one.img")
+    assert (label.description, label.raw_bytes) == ("new", 4096)
 
 
 def test_downgrade_keeps_disks_snapshots_and_backups(folder):

@@ -58,7 +58,7 @@ class SnapshotResponse(Response):
     disks: list[str]
     users: dict[str, list[str]] = {}  # only in a dry run
     harmful: list[str] = []  # only in a dry run
-    sizes: dict[str, SnapshotSizes] = {}  # only in the dry run of a restore; older servers omit it
+    sizes: dict[str, SnapshotSizes] = {}  # only for a restore; older servers may omit it
     reservations: dict[str, SnapshotReservations] = {}  # only for a restore; older servers omit it
 
 

@@ -261,10 +261,11 @@ async def _restore(
     name = request.snapshot
     reservations = await _read_reservations(disks, images, request)
     unrecorded = _why_unrecorded(reservations, request)
+    sizes = await _sizes(disks, images, name)
     if request.dry_run:
         preview = _restore_response(images, reservations, name)
         preview.users = {disk: disks.users(disk) for disk in images}
-        preview.sizes = await _sizes(disks, images, name)
+        preview.sizes = sizes
         preview.harmful = [*unrecorded, *_why_in_use(disks, images, request)]
         return preview
 
@@ -280,6 +281,7 @@ async def _restore(
         await _revert(disks, images, children, reservations, request)
 
     response = _restore_response(images, reservations, name)
+    response.sizes = sizes
     for disk, image in images.items():
         # Failing to record the restore is no error, because the restore itself has succeeded.
         with suppress(ExpectedError):

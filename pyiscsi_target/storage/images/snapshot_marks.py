@@ -92,7 +92,8 @@ class Label(NamedTuple):
     # The times at which a restore made a raw disk stop descending from this snapshot, or descend
     # from it again (see `snapshot_tree`).
     switches_s: tuple[float, ...] = ()
-    # The disk's reservations, as unvalidated JSON for `disks.reservations.decode_record`.
+    # The disk's reservations, as unvalidated JSON for `disks.reservations.decode_record`. This also
+    # holds `raw_bytes`, because earlier releases drop any other new key when they rewrite a label.
     reservations: object = None
     # When the snapshot was taken. Earlier releases used only the file's modification time, which
     # copying the file loses.
@@ -102,6 +103,19 @@ class Label(NamedTuple):
     def taken_by(self) -> str | None:
         """The job that took the snapshot, even if it may not delete it."""
         return self.job or self.exempt_from or None
+
+    @property
+    def raw_bytes(self) -> int:
+        """The length that a raw snapshot's file had when it was taken, or 0 if that is unknown."""
+        length = self._record.get("raw_bytes")
+        return length if isinstance(length, int) else 0
+
+    def with_raw_bytes(self, length: int) -> "Label":
+        return self._replace(reservations={**self._record, "raw_bytes": length})
+
+    @property
+    def _record(self) -> dict[str, object]:
+        return self.reservations if isinstance(self.reservations, dict) else {}
 
 
 def label_file(snapshot: Path) -> Path:

@@ -30,7 +30,7 @@ class Disks(_Files):
     """Raw files with the snapshot "old", which no request changes: it only lists its `steps`."""
 
     def __init__(self, directory, held):
-        super().__init__([], held, None, dry_run=False)
+        super().__init__([], held, None)
         self.images = {name: directory / f"{name}.img" for name in NAMES}
         for image in self.images.values():
             image.write_bytes(bytes(512))

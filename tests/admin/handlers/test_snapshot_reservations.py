@@ -318,7 +318,7 @@ async def test_restore_replaces_lost_reservations_but_a_snapshot_does_not_record
     async with cluster.serving():
         cluster.live.allowed_error = "reservations_lost"
         await change(cluster.config, "disk", "snapshot", "lost", "data")
-        assert read_label(tmp_path / "data@lost.img").reservations is None
+        assert decode_record(read_label(tmp_path / "data@lost.img").reservations) is None
         await change(cluster.config, *RESET)
         await cluster.require_state(1, OWNER)
 

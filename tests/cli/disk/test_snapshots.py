@@ -1,12 +1,15 @@
-"""`disk snapshots` shows a tree, and `disk change-snapshot` edits an entry."""
+"""The tree of `disk snapshots`, `disk change-snapshot`, and the restore of a truncated snapshot."""
 
 import json
+import os
 import re
 
 import pytest
 
+from pyiscsi_target.storage.images.snapshot_marks import label_file
+from pyiscsi_target.storage.images.snapshots import list_snapshots, snapshot_sizes, take_snapshot
 from tests.support.frontends.commands import command, fails, succeeds
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 
 @pytest.fixture(params=["data.vhdx", "data.img", "data.vhd"])
@@ -87,3 +90,35 @@ async def test_unplugged_drive_is_an_error_and_other_disks_are_listed(tmp_path, 
     assert result.stdout.splitlines() == ["local: no snapshots", "new: no snapshots"]
     missing = tmp_path / ("usb/data.img" if is_mount_point else "usb")
     assert f"{missing} is missing" in result.stderr
+
+
+@pytest.fixture
+def truncated(tmp_path, monkeypatch):
+    """The halved snapshot "one" of the raw disk "data", in the current directory."""
+    monkeypatch.chdir(tmp_path)
+    config_of(tmp_path, disks={"data": {"path": "data.img", "size": "2 MiB"}})
+    (tmp_path / "data.img").write_bytes(b"d" * 2 * MIB)
+    snapshot = take_snapshot(tmp_path / "data.img", "one").path
+    snapshot.chmod(0o600)
+    os.truncate(snapshot, MIB)
+    snapshot.chmod(0o400)
+    return snapshot
+
+
+@pytest.mark.parametrize(
+    "words", ["restore one data", "restore one data.img", "clone data new --snapshot one"]
+)
+async def test_truncated_raw_snapshot_is_rejected(truncated, words):
+    image, config = truncated.with_name("data.img"), truncated.with_name("config.toml")
+    before = image.read_bytes(), config.read_text()
+    await succeeds("disk", "change-snapshot", "one", image, "--description", "relabeled")
+    assert f"{MIB} of its {2 * MIB} bytes" in await fails("disk", *words.split(), status=1)
+    assert (image.read_bytes(), config.read_text()) == before
+    assert snapshot_sizes(list_snapshots(image)) == {}  # so that no alert offers it
+
+
+@pytest.mark.parametrize("disk", ["data", "data.img"])
+async def test_restore_reports_a_shrunk_disk_if_no_length_was_recorded(truncated, disk):
+    label_file(truncated).unlink()
+    assert "shrunk from 2 MiB to 1 MiB" in (await succeeds("disk", "restore", "one", disk)).stdout
+    assert "shrunk" not in (await succeeds("disk", "restore", "one", disk)).stdout

@@ -63,7 +63,7 @@ class ImageFiles(ActionContext):
         model = SnapshotRequest if request in CHANGES else ChangeSnapshotRequest
         wanted = model.model_validate(arguments)
         with ExitStack() as held:
-            files = _Files(wanted.disks, held, self.parent_folders, wanted.dry_run)
+            files = _Files(wanted.disks, held, self.parent_folders)
             if isinstance(wanted, ChangeSnapshotRequest):
                 return run_inline(change_labels(files, wanted))
             # Run without an event loop, which would keep Ctrl-C from interrupting a long copy.
@@ -90,12 +90,11 @@ class _Files:
     is_served = False
 
     def __init__(
-        self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders, dry_run: bool
+        self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders
     ) -> None:
         self._held = held
         self._locks = held.enter_context(Locks())
         self._parent_folders = parent_folders
-        self._dry_run = dry_run
         # Resolve links, because snapshots are stored next to a link's target.
         self._images = {name: Path(name).resolve() for name in names}
         self._sizes_bytes: dict[str, int] = {}
@@ -105,10 +104,10 @@ class _Files:
 
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         image = self._images[disk]
-        if change is RESTORE and self._dry_run:
+        if change is RESTORE:
             with suppress(StorageError):  # a damaged image can be restored too
                 self._sizes_bytes[disk] = self._measure(image)
-        elif change is not RESTORE and change is not TAKE:
+        elif change is not TAKE:
             # Deleting a snapshot writes to the image's parents, so open the chain to check that
             # they are in permitted directories.
             self._measure(image)

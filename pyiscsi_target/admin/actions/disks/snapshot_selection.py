@@ -13,6 +13,7 @@ from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
 from ....storage.base import StorageError
 from ....storage.images import orphans
+from ....storage.images.snapshot_marks import read_label
 from ....storage.images.snapshots import (
     existing_snapshot,
     supports_differencing,
@@ -142,6 +143,24 @@ def warn_of_omitted_disks(
         context.inform(
             logging.WARNING,
             f'This restore leaves out other disks that have snapshot "{name}": {listed(others)}.',
+        )
+
+
+def warn_of_expiring_disks(
+    name: str, disks: Collection[str], config: Config, context: ActionContext
+) -> None:
+    """Warn if `--keep` leaves out disks whose snapshot of the same name a job may still delete."""
+    files = _image_files(config, context.file)
+    others = [
+        disk
+        for disk in disks_with_snapshot(name, config, context.file)
+        if disk not in disks and read_label(snapshot_path(files[disk], name)).job
+    ]
+    if others:
+        context.inform(
+            logging.WARNING,
+            f'This change leaves out other disks that have snapshot "{name}": {listed(others)}.'
+            " The job will delete their snapshots unless you keep them too.",
         )
 
 

@@ -41,7 +41,11 @@ from ..result_lines import Advice
 from .image_files import ImageFiles
 from .resize import check_sizes_in_config, sizes_in_config
 from .silent_sessions import PAUSED_NODES, find_silent_sessions, wait_for_silent_sessions
-from .snapshot_selection import warn_of_ambiguous_name, warn_of_omitted_disks
+from .snapshot_selection import (
+    warn_of_ambiguous_name,
+    warn_of_expiring_disks,
+    warn_of_omitted_disks,
+)
 
 _ONE_OR_MORE = BeforeValidator(
     lambda value: [value] if isinstance(value, str) else value,
@@ -389,6 +393,10 @@ class RevertToSnapshot(_SnapshotAction):
 
     def outcome(self, response: SnapshotResponse, images: Mapping[str, Path]) -> Outcome:
         lines, errors = [*super().outcome(response, images).lines], []
+        for disk, sizes in response.sizes.items():
+            if sizes.size_bytes < sizes.before_bytes:
+                old, new = format_size(sizes.before_bytes), format_size(sizes.size_bytes)
+                lines.append(f'Disk "{disk}" has shrunk from {old} to {new}.')
         reports = response.reservations if self.with_reservations else {}
         for disk, report in reports.items():
             if report.error:
@@ -566,6 +574,8 @@ class ChangeSnapshot(Action):
             exempt=self.retention and self.retention == "keep",
             dry_run=context.dry_run,
         )
+        if self.retention == "keep":
+            warn_of_expiring_disks(self.snapshot, disks, config, context)
         facts = {"snapshot": self.snapshot, "disks": disks}
         if not context.dry_run:
             lines = (f'Changed snapshot "{self.snapshot}" of disk "{disk}".' for disk in disks)

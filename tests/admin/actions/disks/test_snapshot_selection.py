@@ -7,6 +7,7 @@ from pydantic import ValidationError
 
 from pyiscsi_target.admin.actions.disks.snapshots import TakeSnapshot
 from pyiscsi_target.storage.images import snapshots
+from pyiscsi_target.storage.images.snapshot_marks import Label
 from tests.support.frontends.commands import change, fails, result_of, succeeds
 from tests.support.servers.live import MIB, config_of
 
@@ -79,6 +80,16 @@ async def test_restore_needs_its_disks_and_warns_of_those_left_out(config):
     assert words[2:5] == ["start", "quorum", "data"]
     assert "--with-reservations" in words
     assert not (await succeeds(*words)).stderr
+
+
+async def test_keeping_a_jobs_snapshot_names_the_disks_on_which_it_still_expires(config):
+    for disk in ("quorum", "data"):
+        snapshots.take_snapshot(config.parent / f"{disk}.img", "night", label=Label(job="nightly"))
+    keep = "disk", "change-snapshot", "night", "--keep"
+    for options in (["--dry-run"], []):
+        (warning,) = (await change(config, *keep, "data", *options))["warnings"]
+        assert 'have snapshot "night": quorum.' in warning
+    assert not (await change(config, *keep, "quorum"))["warnings"]
 
 
 def test_api_needs_at_least_one_disk():
