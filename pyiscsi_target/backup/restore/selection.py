@@ -90,15 +90,21 @@ def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Ca
     return candidates
 
 
+def warn_of_skipped(backups: Sequence[Backup], used: Backup, inform: Inform) -> None:
+    """Warn of each of the `backups` that is newer than the one that is `used`, but unreadable."""
+    for backup in backups:
+        if backup.manifest is None and backup.path.name > used.path.name:
+            text = f"A newer backup is skipped, because of an error: {backup.error}"
+            inform(logging.WARNING, text)
+
+
 def _readable(source: Path, inform: Inform) -> list[Backup]:
     backups = backups_in(source)
     if not backups:
         raise UsageError(f"{source}: contains no backup")
     readable = [backup for backup in backups if backup.manifest is not None]
     # If no backup is readable, the oldest one's error is raised below, so do not warn about it.
-    skipped = backups[: backups.index(readable[0])] if readable else backups[:-1]
-    for backup in skipped:
-        inform(logging.WARNING, f"A newer backup is skipped, because of an error: {backup.error}")
+    warn_of_skipped(backups, readable[0] if readable else backups[-1], inform)
     if not readable:
         raise ExpectedError(str(backups[-1].error))
     return readable

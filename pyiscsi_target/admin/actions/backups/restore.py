@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -11,13 +12,15 @@ from ....backup.catalog import first_good
 from ....backup.destination import (
     Backup,
     Image,
+    backups_in,
     is_backup,
     local_directory,
 )
-from ....backup.restore.selection import copies_of
+from ....backup.restore.selection import copies_of, warn_of_skipped
 from ....config.model import Config
 from ....disks.identity.document import IdentityRecord, load_records
 from ....state.store import StateReader
+from ....storage.base import StorageError
 from ....util.errors import UsageError
 from ...control import Json
 from ...jobs.backup_report import current_seeds, is_removed
@@ -164,9 +167,15 @@ class RestoreDisk(Action):
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)
         try:
-            images = self._copies(config, existing_backups(folder))
+            backups = existing_backups(folder)
+            images = self._copies(config, backups)
         except UsageError as error:
             raise UsageError(f"{error}{where_else(context, config, folder, self.disk)}") from error
+        if context.from_web_ui:
+            # `for_web_ui` has replaced the destination with one of its backups.
+            with suppress(StorageError):
+                backups = backups_in(folder.parent)
+        warn_of_skipped(backups, images[0].backup, context.inform)
         if context.dry_run:
             for image in images:
                 image.backup.verification.stores = "nothing"

@@ -1,6 +1,7 @@
 """What the commands that follow a loss tell the user to do next."""
 
 import asyncio
+import shlex
 import shutil
 
 import pytest
@@ -8,6 +9,7 @@ import tomlkit
 
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.commands import change, succeeds
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import serving
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, run
@@ -82,6 +84,62 @@ def test_restore_of_a_deleted_disk_names_the_others_as_they_are_called_now(tmp_p
     image_of(lab, "logs").unlink()
     for options in (["--dry-run"], []):
         assert '"tables"' in database_warning(lab, "logs", *options)
+
+
+@pytest.fixture
+def two_backups(tmp_path):
+    lab = lab_with(tmp_path, "logs", "data")
+    lab.back_up()
+    lab.back_up()
+    return lab
+
+
+def empty_manifests(backup):
+    for manifest in backup.glob("backup.json*"):
+        manifest.unlink()
+        manifest.touch()
+
+
+def test_restore_warns_that_it_skips_a_newer_backup_that_is_unreadable(two_backups):
+    lab = two_backups
+    older, newer = lab.backups()
+    restore = "backups", "restore", lab.config
+    empty_manifests(newer)
+    for options in (["--dry-run"], []):
+        output = run(*restore, lab.destination, "data", *options)
+        assert f"skipped, because of an error: {newer}" in output
+    assert "skipped" not in run(*restore, older, "data", "--dry-run")
+    newer.rename(newer.with_name("2001-01-01T00-00-00Z"))
+    assert "skipped" not in run(*restore, lab.destination, "data", "--dry-run")
+
+
+async def test_web_preview_warns_of_a_skipped_backup_and_can_be_applied(two_backups):
+    lab = two_backups
+    empty_manifests(newer := lab.backups()[-1])
+    server = {"state_dir": "state", "backup_folder": str(lab.destination)}
+    async with serving_web_api(lab.directory, server=server, disks=lab.setup.disks) as api:
+        preview = await api.preview("restore-disk", folder=str(lab.destination), disk="data")
+        assert f"skipped, because of an error: {newer}" in " ".join(preview["warnings"])
+        assert not (await api.do(preview))["errors"]
+
+
+def test_restore_warns_that_a_jobs_next_run_will_delete_the_backup(two_backups):
+    def warning(backup, *options):
+        output = run("backups", "restore", lab.config, backup, "data", "--dry-run", *options)
+        return "".join(line for line in output.splitlines() if "next run" in line)
+
+    lab = two_backups
+    older, newer = lab.backups()
+    (link := lab.directory / "link").symlink_to(lab.destination)
+    jobs = {
+        "nightly": {"destination": str(link), "keep": 2},
+        "other": {"destination": str(lab.directory / "other"), "keep": 1},
+    }
+    edit_config(lab, lambda document: document.update(backup_jobs=jobs))
+    assert not warning(newer)
+    assert f'job "nightly" will delete {older}' in warning(older, "--as-copy")
+    run(*shlex.split(warning(older).partition(": pyiscsi-target")[2]))
+    assert not warning(older)
 
 
 # A lost state directory
