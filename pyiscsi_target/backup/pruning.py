@@ -5,16 +5,19 @@ is first marked as being removed, so that the next command finishes an interrupt
 """
 
 import errno
+import logging
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
+from threading import Thread
 
 from ..config.model import Config
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.allocation import space_used
 from ..storage.file.locks import open_locked
+from ..storage.images.orphans import parents_of
 from ..storage.schemes import image_path
 from ..storage.space import Reserves, SpacePlan
 from ..util.durability import sync_directory
@@ -45,6 +48,8 @@ from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_
 from .merging import growth_bytes, has_intact_changes, merge, unshare
 from .reading import parent_of
 from .verification import Inform, verify_images
+
+_DISK_RESPONSE_S = 10.0  # for finding the files of one disk, whose drive may spin up or hang
 
 Merges = dict[Path, Image]
 """The images of an expiring backup that must be merged, each mapped to its child."""
@@ -100,14 +105,31 @@ def interrupted_removals(destination: Path) -> list[Path]:
     return [path for path in directories_in(destination) if os.path.exists(path / REMOVING)]
 
 
-def configured_files(config: Config, base_dir: Path) -> dict[Path, str]:
-    """Return the files that the disks of a config use, with the disk's name."""
-    return {
-        Path(os.path.realpath(path)): name
-        for name, disk in config.disks.items()
-        for path in (image_path(disk.path, base_dir), disk.differencing_of)
-        if path is not None
-    }
+def configured_files(config: Config, base_dir: Path, inform: Inform) -> dict[Path, str]:
+    """Return the images and parents that the disks of a config use, with the disk's name.
+
+    The disks in a directory that does not respond are skipped with a warning.
+    """
+    files: dict[Path, str] = {}
+
+    def add(name: str, image: Path) -> None:
+        # An attached child has no `differencing_of`, and a stopped server locks no parent.
+        paths = [image, config.disks[name].differencing_of, *parents_of(image)]
+        files.update({Path(os.path.realpath(path)): name for path in paths if path is not None})
+
+    hung: set[Path] = set()
+    for name, disk in config.disks.items():
+        image = image_path(disk.path, base_dir)
+        if image is None or image.parent in hung:
+            continue
+        thread = Thread(target=add, args=(name, image), daemon=True)
+        thread.start()
+        thread.join(_DISK_RESPONSE_S)
+        if thread.is_alive():
+            hung.add(image.parent)
+            text = "is not responding, so it is unknown whether its disks depend on a backup"
+            inform(logging.WARNING, f"{image.parent} {text}.")
+    return files.copy()  # a thread that was stuck may still add to the dict
 
 
 class Pruner:

@@ -9,13 +9,16 @@ import subprocess
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups import backup_removal
 from pyiscsi_target.backup import merging, pruning, reading
 from pyiscsi_target.backup.checksums import digest_of
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
+from tests.support.frontends.disk_commands import done
 from tests.support.storage.backups import content, damage, flip_bit, run
 from tests.support.storage.images import MIB
 from tests.support.storage.libvhdi import read_disk
+from tests.support.system.hung_threads import hanging_threads
 
 
 def change(lab, seed):
@@ -64,6 +67,31 @@ def test_backup_with_an_image_in_use_is_not_pruned(lab):
     lab.config.write_text(text)
     lab.back_up("--keep", 1)
     assert len(lab.backups()) == 1
+
+
+def test_backup_with_the_parent_of_an_attached_child_is_kept(lab):
+    lab.back_up("--format", "vhdx", "--disk", "a")
+    (backup,) = lab.backups()
+    child = lab.directory / "child.vhdx"
+    folder = "--parent-folder", lab.destination
+    done("create", child, "--parent", backup / "config.disks" / "a.vhdx", *folder)
+    done("snapshot", "one", child, *folder)
+    lab.config.write_text(f'{lab.config.read_text()}\n[disks.child]\npath = "child.vhdx"\n')
+    assert 'disk "child"' in run("backups", "delete", lab.config, backup, status=1)
+    assert 'disk "child"' in lab.back_up("--keep", 1, "--disk", "a")
+    assert backup.exists()
+
+
+def test_pruning_does_not_wait_for_a_disk_whose_drive_hangs(lab, monkeypatch):
+    lab.back_up()
+    monkeypatch.setattr(pruning, "_DISK_RESPONSE_S", 0)
+    with hanging_threads(pruning) as hang:
+        monkeypatch.setattr(pruning, "parents_of", lambda image: hang() or [])
+        assert lab.back_up("--keep", 1).count(f"{lab.directory} is not responding") == 1
+        (backup,) = lab.backups()
+        monkeypatch.setattr(backup_removal, "point_in_time_of", None)  # it would open the disks
+        run("backups", "delete", lab.config, backup)
+    assert not lab.backups()
 
 
 @pytest.mark.slow

@@ -271,7 +271,7 @@ class BackUp(Action):
             if is_volatile(disk.path):
                 raise UsageError(f'disk "{disk.name}" is in memory and cannot be backed up')
         job.require_same_server(served, partial(has_original, config))
-        configured = configured_files(config, base_dir_of(context.file))
+        configured = configured_files(config, base_dir_of(context.file), context.inform)
         pruner = Pruner(earlier, configured, context.inform, served.reserves)
         try:
             files = small_files(job, served)

@@ -20,6 +20,7 @@ from ....backup.verification import problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....server.reload.change import Fact, Predicate
+from ....state.store import is_in_use
 from ....storage.base import StorageError, StorageFault
 from ....storage.space import Reserves
 from ....util.durability import sync_directory
@@ -127,6 +128,22 @@ def release_disk(context: ActionContext, config: Config, folder: Path, disk: str
     return Outcome(tuple(lines)).with_result(folder=str(folder))
 
 
+def _reserves(context: ActionContext, config: Config, responsive: Iterable[str]) -> Reserves:
+    """Return the space that a merge must leave free for the disks, if that can be measured."""
+    names: list[str] = []  # all disks
+    # Without a server, the disks are opened here, so leave out those whose drive hangs.
+    if not is_in_use(config.server.state_dir):
+        names = [name for name in responsive if config.disks[name].is_backed_up]
+        if not names:
+            return {}
+    with (
+        suppress(ExpectedError),
+        point_in_time_of(config, context.file, names, dry_run=True) as now,
+    ):
+        return now.reserves
+    return {}
+
+
 def delete_backup(context: ActionContext, path: Path) -> Outcome:
     """Delete one backup, after finishing any interrupted removal. Raises ExpectedError."""
     destination, config = path.parent, context.load()
@@ -134,13 +151,11 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
         message = f"{path}: is not a backup in a destination; see `backups list`"
         kind = ErrorKind.INVALID if path.exists() else ErrorKind.NOT_FOUND
         raise UsageError(message).of_kind(kind)
-    configured = configured_files(config, base_dir_of(context.file))
 
     def prepare() -> tuple[Pruner, list[Path]]:
         others = [other for other in interrupted_removals(destination) if other != path]
-        reserves: Reserves = {}
-        with suppress(ExpectedError), point_in_time_of(config, context.file, dry_run=True) as now:
-            reserves = now.reserves
+        configured = configured_files(config, base_dir_of(context.file), context.inform)
+        reserves = _reserves(context, config, responsive=configured.values())
         return Pruner(backups_in(destination), configured, context.inform, reserves), others
 
     if context.dry_run:
