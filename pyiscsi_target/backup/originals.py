@@ -1,19 +1,22 @@
 """Tells an original backup, which nothing may write to, from a copy of one.
 
 A copy of a backup may be in use as a server, which must keep working. A directory with a manifest
-therefore counts as an original only if it has a backup's name, is in a destination, and has no
-state files other than those that its manifest lists.
+therefore counts as an original only if it has a backup's name, is in a destination, and has
+none of the state files that a server adds. What a NAS or a file manager adds does not count.
 
-Any new file in its state directory, even a lock, would make an original pass for a copy, so check a
-state directory before locking it. All functions block.
+A lock in its state directory would make an original pass for a copy, so check a state directory
+before locking it. All functions block.
 """
 
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from .destination import LOCK, Backup, has_backup_name, is_backup
 from .manifest import CONFIG, DISKS, MANIFESTS, STATE
+
+# The state files that a server adds. Every release creates "lock" first, and never deletes it. The
+# others identify a served copy whose lock has been deleted, or was left out when it was moved.
+_SERVER_FILES = ("lock", "control", "last-run", "hosts.json", "place.json", "web")
 
 
 def is_original(directory: Path) -> bool:
@@ -23,10 +26,10 @@ def is_original(directory: Path) -> bool:
     manifest = Backup.load(directory).manifest
     if manifest is None:
         return False
-    state_files: set[str] = set()
-    with suppress(OSError):
-        state_files = {f"{STATE}/{name}" for name in os.listdir(directory / STATE)}
-    return state_files <= {*manifest.files, *manifest.file_digests}
+    # The backups of an early release include "place.json".
+    backed_up = {*manifest.files, *manifest.file_digests}
+    added = {f"{STATE}/{name}" for name in _SERVER_FILES} - backed_up
+    return not any(os.path.lexists(directory / name) for name in added)
 
 
 def backup_with(path: Path) -> Path | None:

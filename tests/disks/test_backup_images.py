@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.backup.originals import is_original
 from pyiscsi_target.disks import disk as disk_module
 from pyiscsi_target.disks.identity.document import changing_records
 from pyiscsi_target.state.store import StateStore
@@ -210,6 +211,18 @@ class TestAlreadyServed:
     async def test_image_of_a_copy_is_served_writable(self, site):
         copy = shutil.copytree(site.backup_image.parents[1], site.directory / "copy")
         assert not await site.problem_at_start(path=copy / "config.disks" / site.backup_image.name)
+
+
+@pytest.mark.parametrize("site", ["raw"], indirect=True)
+async def test_only_the_files_of_a_server_show_that_a_backup_has_been_served(site):
+    backup = site.backup_image.parents[1]
+    for name in ("@eaDir", "#recycle", "Thumbs.db", "luns (conflicted copy).json"):
+        (backup / "state" / name).touch()
+    assert REJECTED in await site.problem_at_start(path=site.backup_image)
+    for name in ("lock", "place.json"):
+        (backup / "state" / name).touch()
+        assert not is_original(backup)
+        (backup / "state" / name).unlink()
 
 
 @pytest.mark.slow
