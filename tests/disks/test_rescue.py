@@ -434,3 +434,32 @@ async def test_older_server_must_not_be_restarted(tmp_path):
     async with chain.served() as live:
         del live.app.handlers["rescue"]
         assert "Do not restart" in await chain.fails("disk rescue")
+
+
+async def test_directory_that_was_moved_to_another_drive_is_rescued_through_its_link(tmp_path):
+    chain = Chain(tmp_path, "img")
+    async with chain.served():
+        await chain.write(0, DATA)
+        larger = shutil.copytree(chain.image.parent, tmp_path / "larger")
+        await chain.write(0, LATER)
+        shutil.rmtree(chain.image.parent)
+        chain.image.parent.symlink_to(larger)
+        await chain.succeeds("disk rescue data")
+        assert await chain.alerts() == []
+    assert await data_in(larger / "data.img") == LATER
+    assert (larger / "data.img.replacement1").read_bytes().startswith(DATA)
+
+
+async def test_link_to_the_parent_of_another_image_is_not_followed(tmp_path):
+    chain, golden = Chain(tmp_path), tmp_path / "golden.vhdx"
+    await asyncio.to_thread(done, "create", golden, "--size", "4MiB")
+    async with chain.served():
+        child = chain.image.with_stem("child")
+        await asyncio.to_thread(
+            done, "create", child, "--parent", golden, "--parent-folder", tmp_path
+        )
+        chain.image.unlink()
+        chain.image.symlink_to(golden)
+        assert f"parent of {child}" in await chain.fails("disk rescue data")
+        chain.image.unlink()
+        await chain.succeeds("disk rescue data")

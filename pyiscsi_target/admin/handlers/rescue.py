@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from ...backup.originals import backup_with
 from ...config.load import ConfigError, config_from_text, read_text
 from ...config.model import DiskConfig
 from ...disks.disk import ServedDisk
@@ -19,6 +20,8 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import StorageError
 from ...storage.file.new_file import data_bytes
+from ...storage.formats import format_of
+from ...storage.images.orphans import ChildIndex, listed
 from ...storage.space import Reserves
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
@@ -153,7 +156,7 @@ class _Request:
             previewed = {file.path for file in done}
             lost = [file for file in lost if str(file.path) not in previewed]
         for file in lost:
-            self._require_rescuable(disk, file)
+            await self._require_rescuable(disk, file)
         steps = await run_in_thread(partial(plan_steps, lost))
         needed_bytes = self._previewed_bytes if self._request.dry_run else {}
         rescue = Rescue(disk, locked, reserves, self._progress, partial(_require_no_hosts, disk))
@@ -181,16 +184,12 @@ class _Request:
                 f' Writes to disk "{rescue.disk.name}" can now fail if its drive fills up.'
             )
 
-    def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
+    async def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
         if file.other_remedy is not None:
             raise ControlError(f"{file}. {file.other_remedy.removesuffix('.')}")
-        # If the disk's link now leads to a different file, do not replace that file, because it may
-        # be a backup or a golden image.
         if file.is_replaced and file.is_redirected:
-            raise ControlError(
-                f"{file.file.name} now leads to {file.path}, which a rescue would replace; remove"
-                " the link or undo its change, and try again"
-            )
+            async with asyncio.timeout(EXAMINE_TIMEOUT_S):
+                await run_in_thread(partial(_require_replaceable, file))
         if file.is_replaced and not self._request.disks:
             raise ControlError(
                 f"another file is at {file.path}, which may be deliberate. To rename that one and"
@@ -219,6 +218,23 @@ class _Request:
 async def _lost_files(disk: ServedDisk) -> Sequence[LostFile]:
     async with asyncio.timeout(EXAMINE_TIMEOUT_S):
         return await run_in_thread(disk.find_lost_files)
+
+
+def _require_replaceable(lost: LostFile) -> None:
+    """Raise ControlError if a link now leads to a backup or to a parent image. Blocking."""
+    link = Path(lost.file.name)
+    # Search only next to the link and its target, because another disk's drive may hang.
+    index = ChildIndex({link: format_of(link)})
+    if backup_with(lost.path) is not None:
+        what = "part of a backup"
+    elif children := index.children_of(lost.path):
+        what = f"the parent of {listed(children)}"
+    else:
+        return
+    raise ControlError(
+        f"{link} now leads to {lost.path}, which a rescue must not replace, because it is {what};"
+        " remove the link or undo its change, and try again"
+    )
 
 
 def _data_to_copy(files: Sequence[LostFile]) -> dict[FileId, int]:
