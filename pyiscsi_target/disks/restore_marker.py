@@ -5,6 +5,7 @@ It is also recorded with the disk's identity, so that it follows a Ceph disk to 
 which then creates the file in its own state directory.
 """
 
+import asyncio
 import json
 import os
 import secrets
@@ -19,6 +20,7 @@ from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
 from ..storage.file.errors import open_error
 from ..storage.file.file_mark import file_mark
+from ..storage.open import open_image
 from ..util.durability import sync_directory, synced_file
 from ..util.files import remove
 from ..util.permissions import open_for_owner
@@ -36,6 +38,7 @@ class RestoreMarker:
 
     def __init__(self, backend: Backend) -> None:
         self._disk, self._records, self._image = backend.name, backend.records, backend.path
+        self._format = backend.config.image_format
         self._file = _marker_file(backend.records.store.directory, backend.name)
 
     def set(self) -> None:
@@ -54,8 +57,11 @@ class RestoreMarker:
                 _delete(self._file)
                 self._record(restore_id, None)
 
-    def exists(self) -> bool:
-        """Return whether the disk is marked, after reconciling the file with the record."""
+    def exists(self, *, dry_run: bool = False) -> bool:
+        """Return whether the disk is marked, after reconciling the file with the record.
+
+        With `dry_run`, neither of them is changed.
+        """
         with self._errors():
             record = None
             # If the record is damaged, rely on the marker file, so that a served disk stays online.
@@ -66,13 +72,15 @@ class RestoreMarker:
                 return has_file
             if record.marker is None:
                 if has_file and record.id and record.id == _read(self._file).get("id"):
-                    _delete(self._file)  # another gateway has completed the restore
+                    if not dry_run:
+                        _delete(self._file)  # another gateway has completed the restore
                     return False
                 return has_file
             if record.marker != _location(self._file):
-                self._create(record.id)
+                if not dry_run:
+                    self._create(record.id)
                 return True
-            if not has_file:  # the operator has deleted the marker file
+            if not (has_file or dry_run):  # the operator has deleted the marker file
                 self._record(record.id, None)
             return has_file
 
@@ -98,7 +106,22 @@ class RestoreMarker:
                 await store.close()
                 raise
             await store.close()
-        raise StorageError(
+        raise self._interruption()
+
+    def require_servable(self) -> None:
+        """Raise the error with which `open_store` would keep the disk offline. Changes nothing."""
+        if not self.exists(dry_run=True):
+            return
+        if self._image is not None and self._is_replaced():
+            with open_image(
+                self._image, read_only=True, image_format=self._format, parent_folders=None
+            ) as store:
+                if asyncio.run(first_data(store, 0, store.size_bytes)) is None:
+                    return
+        raise self._interruption()
+
+    def _interruption(self) -> StorageError:
+        return StorageError(
             StorageFault.INVALID,
             "restoring it from a backup was interrupted; restore it again,"
             f" or delete {self._file} to serve it as it is",

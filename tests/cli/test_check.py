@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import json
 import os
 import shlex
 import shutil
@@ -19,7 +20,9 @@ from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.log import fields_of
 from pyiscsi_target.server.identity.clone_detection import why_copied
 from pyiscsi_target.state.store import StateStore
+from pyiscsi_target.storage.file.file_mark import file_mark
 from pyiscsi_target.storage.file.locks import Locks
+from tests.support.frontends.commands import command
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.system.capabilities import UNNAMED_FILES, needs
@@ -344,3 +347,31 @@ def test_an_unknown_key_without_a_close_match_lists_the_valid_keys(tmp_path, tex
     file = tmp_path / "config.toml"
     file.write_text(text)
     assert "valid keys here" in CliRunner().invoke(main, ["check", str(file)]).stderr
+
+
+@pytest.mark.parametrize("image", ["partly restored", "copied", "created again"])
+async def test_check_agrees_with_the_server_about_an_interrupted_restore(tmp_path, image):
+    config = config_of(tmp_path, disks={"a": {"path": "a.img"}})
+    file, marker = tmp_path / "a.img", config.server.state_dir / "a.restoring"
+    file.write_bytes(b"a" * MIB)
+    marker.parent.mkdir()
+    marker.write_text(json.dumps({"id": "1", "file": file_mark(file)}))
+    if image != "partly restored":
+        (tmp_path / "new").write_bytes(b"a" * MIB if image == "copied" else bytes(MIB))
+        (tmp_path / "new").replace(file)
+    before = marker.read_text()
+    result = await command("check", tmp_path / "config.toml")
+    assert marker.read_text() == before
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "disk_not_ready"
+        problem = live.app.disks_not_ready().get("a", "")
+    assert bool(problem) == bool(result.exit_code) == (image != "created again")
+    assert problem in result.stderr
+
+
+def test_check_fails_if_the_server_could_not_open_its_lock(tmp_path):
+    lock = config_of(tmp_path).server.state_dir / "lock"
+    lock.mkdir(parents=True)
+    result = CliRunner().invoke(main, ["check", str(tmp_path / "config.toml")])
+    assert result.exit_code == 1
+    assert str(lock) in result.stderr

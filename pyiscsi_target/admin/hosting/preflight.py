@@ -21,6 +21,7 @@ from ...disks.disk import ServedDisk
 from ...disks.file_checks import SimilarFile, has_no_images
 from ...disks.identity.legacy import legacy_settings
 from ...disks.identity.records import DiskRecords, state_errors
+from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...disks.state_router import StateRouter, state_to_read
 from ...server.identity.lun_history import remember_luns
@@ -251,6 +252,8 @@ def _problem(
     try:
         if size_bytes := _require_usable(disk, served):
             sizes_bytes[disk.name] = size_bytes
+        if disk.name not in served:  # a running server reports an interrupted restore itself
+            RestoreMarker(disk.backend).require_servable()
     except SimilarFile as error:
         if os.path.realpath(error.found) not in own_files:
             return str(error)
