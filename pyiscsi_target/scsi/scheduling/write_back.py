@@ -30,9 +30,9 @@ MIN_REGIONS, MIN_BYTES = 32, 8 << 20
 # A cheap SSD can slow down to 35 MB/s without warning. Two such batches then take 30 s.
 MAX_BYTES = 512 << 20
 MAX_GROWTH = 16  # of the limits in one step, because a small batch says little about a drive
-# A drive that has written this many regions at this rate is an SSD, and its small writes are not
-# counted. Its large ones are, because a cheap SSD slows down once its own cache is full.
-SSD_REGIONS, SSD_REGIONS_PER_S = 512, 4000
+# A drive that writes a batch of this many regions at both rates is an SSD, and its small writes are
+# not counted. Its large ones are, because a cheap SSD slows down once its own cache is full.
+SSD_REGIONS, SSD_REGIONS_PER_S, SSD_BYTES_PER_S = 512, 2000, 50e6
 SMALL_WRITE_BYTES = 64 << 10
 
 
@@ -86,6 +86,15 @@ class _Batch:
             scale = SLOW_FLUSH_S / age_s
         self.max_regions = max(self.max_regions, len(flushed.regions) * scale)
         self.max_bytes = min(max(self.max_bytes, flushed.size_bytes * scale), MAX_BYTES)
+
+    def proves_ssd(self, flush_s: float, ended_s: float) -> bool:
+        """Return whether neither a hard disk nor a flash drive could have flushed this so soon."""
+        regions = len(self.regions)
+        return (
+            regions >= SSD_REGIONS
+            and regions >= SSD_REGIONS_PER_S * (ended_s - self.began_s)
+            and self.size_bytes >= SSD_BYTES_PER_S * flush_s
+        )
 
 
 class WriteBack:
@@ -181,13 +190,17 @@ class WriteBack:
             self._update()
 
     def _adapt(self, flushed: list[_Batch], began_s: float, ended_s: float) -> None:
-        flush_s, data = ended_s - began_s, flushed[Change.DATA]
+        flush_s = ended_s - began_s
         for batch, earlier in zip(self._batches, flushed, strict=True):
             batch.adapt(earlier, flush_s, ended_s)
         if flush_s > SLOW_FLUSH_S:
             self.min_bytes = 1
-        elif len(data.regions) >= max(SSD_REGIONS, SSD_REGIONS_PER_S * (ended_s - data.began_s)):
+        elif flushed[Change.DATA].proves_ssd(flush_s, ended_s):
             self.min_bytes = SMALL_WRITE_BYTES
+        elif self.min_bytes < SMALL_WRITE_BYTES:
+            # A larger batch may revisit its regions, and then could not prove that this is an SSD.
+            batch = self._batches[Change.DATA]
+            batch.max_regions = min(batch.max_regions, SSD_REGIONS)
 
     def _fill(self) -> float:
         return 0.0 if self._flush is None else max(batch.fill for batch in self._batches)

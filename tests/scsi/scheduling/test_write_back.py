@@ -289,11 +289,12 @@ async def test_exemption_ends(disk, reason):
     assert await disk.fill(PAGE) == MIN_REGIONS
 
 
-async def test_hard_disk_is_never_exempt(disk):
+@pytest.mark.parametrize(("pages", "write_s"), [(15, 0.001), (1, 0.0002)], ids=["seeks", "20 MB/s"])
+async def test_slow_drive_is_never_exempt(disk, pages, write_s):
     for _ in range(4):
-        count = await disk.fill(PAGE)
-        await disk.end_flush(count * 0.001)
-    assert count == pytest.approx(FLUSH_S / 0.001, abs=1)
+        count = await disk.fill(PAGE * pages)
+        await disk.end_flush(count * write_s)
+    assert count == write_back.SSD_REGIONS
 
 
 # Which commands wait
