@@ -10,6 +10,7 @@ from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import CommandFailed, Portal, Reservations, Session
 from pyiscsi_target.scsi.scheduling import write_back
 from pyiscsi_target.scsi.scheduling.write_back import MIN_REGIONS
+from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file.engine.blocking import BlockingFile
 from pyiscsi_target.storage.file.engine.flushes import Syncs
 from tests.support.servers.live import config_of, serving
@@ -92,6 +93,24 @@ async def test_volatile_disks_are_not_limited(tmp_path, data):
     async with lab(tmp_path, data) as (live, node), held_background_flush(live):
         await scatter(node, range(2 * MIN_REGIONS + 1))
         assert live.app.running.units["data"].tasks.oldest_s() is None
+
+
+async def test_durable_and_failed_writes_are_not_counted(tmp_path, monkeypatch):
+    def submit_write(offset_bytes, data, durable, on_complete, token):
+        result = None if durable else StorageError(StorageFault.OUT_OF_SPACE, "full")
+        asyncio.get_running_loop().call_soon(on_complete, [(token, result)])
+        return True
+
+    async with lab(tmp_path, {"path": "data.img"}) as (live, node), held_background_flush(live):
+        live.allowed_error = "disk_error"
+        unit = live.app.running.units["data"]
+        monkeypatch.setattr(unit.store, "write_now", lambda *_: False)
+        monkeypatch.setattr(unit.store, "submit_write", submit_write)
+        for region in range(MIN_REGIONS):
+            await node.write(DATA, region * MIB // 512, PAGE, fua=True)
+            with pytest.raises(CommandFailed):
+                await scatter(node, [region])
+        assert unit.tasks.oldest_s() is None
 
 
 async def test_next_flush_of_the_node_reports_a_failed_background_flush(tmp_path, monkeypatch):

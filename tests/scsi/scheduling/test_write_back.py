@@ -15,7 +15,7 @@ from pyiscsi_target.scsi.scheduling.write_back import FLUSH_S, MAX_BYTES, MIN_BY
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Result, Status, TaskAttribute
-from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
 from tests.support.protocol.extended_copy import (
     copy_list,
     extended_copy,
@@ -367,9 +367,12 @@ def start_extended_copy(disk, mib):
     return disk.send(extended_copy(parameters), parameters)
 
 
-@pytest.mark.parametrize("shares_blocks", [True, False])
-async def test_extended_copy_waits_between_its_pieces(disk, shares_blocks):
-    disk.drive.shares_blocks = shares_blocks
+@pytest.mark.parametrize("source", ["data", "shared data", "hole"])
+async def test_extended_copy_waits_between_its_pieces(make_disk, source):
+    disk = make_disk(replace(ODX, thin=source != "hole"))
+    disk.drive.shares_blocks = source == "shared data"
+    if source == "hole":
+        disk.drive.provisioning = [Extent(0, disk.drive.size_bytes, Provisioning.DEALLOCATED)]
     copy = start_extended_copy(disk, 3 * BATCH_MIB)
     for _ in range(5):
         await settle()
