@@ -21,7 +21,7 @@ from ..client import (
 from . import story
 from .outcome import Takeover
 from .scene import Scene
-from .shared_log import DemoFailed, Record, expect
+from .shared_log import DemoFailed, Record, block_of, expect
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 CHALLENGE = 1 << 63  # a node sets this bit in its key while it challenges
@@ -242,7 +242,7 @@ class Node:
         takeover = Takeover(
             other.name,
             self.name,
-            last_record=len(self._log.writers),
+            last_record=self._log.last_number,
             unfinished=self._log.unfinished is not None,
             noticed_s=0.0,
             challenge_s=now_s - noticed_at_s,
@@ -251,7 +251,7 @@ class Node:
         takeover.set_gap(now_s - scene.acknowledged_at_s)
         # Record the takeover before the PREEMPT. Otherwise, the incident could end as soon as the
         # old owner finds itself fenced.
-        scene.results.append(takeover)
+        scene.add_result(takeover)
         await self._disk.preempt(self.key, other.key, TYPE)
         await self._disk.register(self.key & ~CHALLENGE, existing=self.key)
         self.challenging = False
@@ -272,7 +272,7 @@ class Node:
     async def _rejoin(self) -> None:
         """Attempt a write while unregistered, which the disk must reject, then register again."""
         self.registered = False
-        await self._attempt_fenced_write(self._unfinished or len(self._log.writers))
+        await self._attempt_fenced_write(self._unfinished or self._log.last_number)
         self._unfinished = None
         await asyncio.sleep(self._scene.timing.refused_s)
         while self._missed:
@@ -283,7 +283,7 @@ class Node:
     async def _attempt_fenced_write(self, number: int) -> None:
         """Try to overwrite a record, and check that the disk rejects the write."""
         lun = self._scene.lun
-        before = await self.session.read(lun, number, 1)
+        before = await self.session.read(lun, block_of(number), 1)
         try:
             await self._log.write(self.session, Record(number, "old"))
         except CommandFailed as refused:
@@ -291,7 +291,7 @@ class Node:
                 raise
         else:
             raise DemoFailed(f"node {self.name} could write without a registration")
-        after = await self.session.read(lun, number, 1)
+        after = await self.session.read(lun, block_of(number), 1)
         expect(after == before, "a rejected write modified the disk")
         self.state = "fenced"
         self.emit(story.IS_REFUSED, count=number)

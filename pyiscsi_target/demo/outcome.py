@@ -56,22 +56,38 @@ class Outcome:
 
     results: list[Takeover | Kept]
     last_record: int
+    omitted_results: int = 0
+    """The number of incidents before those in `results`."""
+    retired_records: int = 0
+    """The number of records whose blocks were freed for later ones."""
 
 
 def summary(outcome: Outcome) -> list[str]:
     """Return the outcome in a few lines for a terminal."""
     return [
         *(line for result in outcome.results for line in _describe(result)),
-        _INTACT.format(outcome.last_record),
+        _verdict(outcome),
     ]
 
 
 def paragraphs(outcome: Outcome) -> list[str]:
     """Return a paragraph for each incident, which can be wrapped at any width."""
-    return [*map(_paragraph, outcome.results), _INTACT.format(outcome.last_record)]
+    lines = [*map(_paragraph, outcome.results), _verdict(outcome)]
+    if outcome.omitted_results:
+        listed = len(outcome.results)
+        lines.insert(0, f"The last {listed} of {listed + outcome.omitted_results} incidents:")
+    return lines
 
 
-_INTACT = "All {} records are on the disk, unchanged."
+def _verdict(outcome: Outcome) -> str:
+    if not outcome.retired_records:
+        return f"All {outcome.last_record} records are on the disk, unchanged."
+    return (
+        f"All {outcome.last_record} records were read back unchanged, the first"
+        f" {outcome.retired_records} before their space was reused."
+    )
+
+
 _KEPT = {
     "power": "Node {other} lost power. Node {owner} continued writing.",
     "network": "The network was partitioned. Node {owner} defended and kept the disk.",

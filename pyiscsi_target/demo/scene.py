@@ -1,12 +1,15 @@
 """The state that the nodes of a simulation share: the clock, the log and the current owner."""
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from .outcome import Kept, Takeover
 from .shared_log import SharedLog
 from .story import Event, Line
+
+RESULTS_MAXIMUM = 20  # a presenter can cause any number of incidents
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +59,8 @@ class Scene:
 
     - `owner`: the name of the node that holds the reservation
     - `acknowledged_at_s`: when the disk acknowledged the most recent record
+    - `results`: one for each of the most recent incidents
+    - `result_count`: the number of all results, including those that were dropped
     """
 
     def __init__(self, lun: int, timing: Timing, on_event: Callable[[Event], None]) -> None:
@@ -64,7 +69,8 @@ class Scene:
         self.log = SharedLog(lun)
         self.owner: str | None = None
         self.acknowledged_at_s = 0.0
-        self.results: list[Takeover | Kept] = []  # one for each incident
+        self.results: deque[Takeover | Kept] = deque(maxlen=RESULTS_MAXIMUM)
+        self.result_count = 0
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
         self._started_s: float | None = None
@@ -80,6 +86,11 @@ class Scene:
     def emit(self, node: str, line: Line, **values: object) -> None:
         """Emit an event for a node."""
         self._on_event(line.event(self.now_s(), node, **values))
+
+    def add_result(self, result: Takeover | Kept) -> None:
+        """Record the result of an incident."""
+        self.results.append(result)
+        self.result_count += 1
 
     def acknowledged(self, number: int, writer: str, sent_at_s: float) -> None:
         """Record an acknowledged write. A new owner's first write completes its takeover.

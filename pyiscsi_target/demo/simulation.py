@@ -4,9 +4,13 @@ Node A owns the quorum disk and writes numbered records. The nodes follow their 
 (see `node`) while the simulation powers them off, partitions their network or slows down the disk.
 At every takeover and at the end, the disk must contain every acknowledged record and nothing else,
 so a write from a fenced node is detected. Any violation raises DemoFailed.
+
+The planned incidents occur one after another, and then the run ends. Once a presenter has taken
+control, only `press` starts an incident, and only `finish` ends the run.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 
@@ -41,11 +45,13 @@ class Simulation:
         self.scene = Scene(lun, timing, on_event)
         self.nodes = {name: Node(name, portal, target, self.scene) for name in "AB"}
         self.nodes["A"].other, self.nodes["B"].other = self.nodes["B"], self.nodes["A"]
+        self.is_controlled = False
+        self.is_finishing = False
+        self.is_network_cut = False
         self._planned = deque(incidents)
         self._pressed: Incident | None = None
         self._in_incident = True  # also true during startup
         self._slow_disk = slow_disk
-        self._network_is_cut = False
         self._tasks: dict[str, asyncio.Task[None]] = {}  # by node
 
     async def run(self) -> Outcome:
@@ -81,10 +87,23 @@ class Simulation:
         is_healthy = all(node.is_healthy for node in self.nodes.values())
         return is_healthy and bool(self.scene.log.writers) and not self._in_incident
 
+    def take_control(self) -> None:
+        """Cancel the planned incidents and the end of the run. The current incident completes."""
+        self.is_controlled = True
+
     def press(self, type: IncidentType) -> None:
-        """Start an incident now. A power failure affects the owner."""
+        """Take control, and start an incident unless one is in progress.
+
+        A power failure affects the owner.
+        """
+        self.take_control()
         if self.is_steady and self.scene.owner is not None:
             self._pressed = Incident(type, self.scene.owner)
+
+    def finish(self) -> None:
+        """End the run as soon as both nodes are healthy."""
+        self.take_control()
+        self.is_finishing = True
 
     # Lifecycle
 
@@ -109,7 +128,7 @@ class Simulation:
         self._in_incident = False
 
     async def _next_incident(self) -> Incident | None:
-        """Wait for the next incident. Return None if none is left and both nodes are healthy."""
+        """Wait for the next incident. Return None to end the run, once both nodes are healthy."""
         timing, now_s = self.scene.timing, self.scene.now_s
         planned = self._planned[0] if self._planned else None
         length_s = planned.wait * timing.lead_s if planned else timing.together_s
@@ -119,7 +138,11 @@ class Simulation:
             checked_at_s = now_s()
             if not self.is_steady:
                 steady_since_s = checked_at_s
-            left_s = steady_since_s + length_s - checked_at_s
+            elif self.is_finishing:
+                return None
+            elif self.is_controlled:
+                latest_s = checked_at_s + RECOVERY_MAXIMUM_S
+            left_s = math.inf if self.is_controlled else steady_since_s + length_s - checked_at_s
             if left_s <= 0:
                 return self._planned.popleft() if planned else None
             expect(checked_at_s < latest_s, "the nodes did not recover")
@@ -135,7 +158,12 @@ class Simulation:
         expect(await reader.sees_owner(owner), f"node {owner.name} has lost its reservation")
         count = await self.scene.log.check(reader.session)
         reader.emit(story.READS_ALL, count=count)
-        return Outcome(self.scene.results, count)
+        return Outcome(
+            [*self.scene.results],
+            self.scene.log.last_number,
+            omitted_results=self.scene.result_count - len(self.scene.results),
+            retired_records=self.scene.log.retired,
+        )
 
     # Node tasks
 
@@ -172,15 +200,15 @@ class Simulation:
         """Deliver heartbeats between the nodes."""
         while True:
             for node in self.nodes.values():
-                node.on_heartbeat(heard=node.other.has_power and not self._network_is_cut)
+                node.on_heartbeat(heard=node.other.has_power and not self.is_network_cut)
             await asyncio.sleep(self.scene.timing.heartbeat_s)
 
     # Fault injection
 
     async def _run_incident(self, incident: Incident) -> None:
         """Inject a failure, and clear it again."""
-        results, owner = self.scene.results, self.nodes[self.scene.owner or ""]
-        before = len(results)
+        owner = self.nodes[self.scene.owner or ""]
+        results_before = self.scene.result_count
         self._in_incident = True
         match incident.type:
             case "power":
@@ -190,8 +218,8 @@ class Simulation:
             case "slow":
                 await self._slow_down(owner)
         self._in_incident = False
-        if len(results) == before:
-            results.append(Kept(incident.type, owner.name, owner.other.name))
+        if self.scene.result_count == results_before:
+            self.scene.add_result(Kept(incident.type, owner.name, owner.other.name))
 
     async def _fail_power(self, node: Node) -> None:
         async with self.scene.log.lock:  # ensures that no other write is in flight
@@ -206,10 +234,10 @@ class Simulation:
         self._start(node)
 
     async def _cut_network(self, owner: Node) -> None:
-        self._network_is_cut = True
+        self.is_network_cut = True
         owner.emit(story.NETWORK_CUT)
         await self._wait_for_fencing()
-        self._network_is_cut = False
+        self.is_network_cut = False
         owner.emit(story.NETWORK_BACK)
 
     async def _slow_down(self, owner: Node) -> None:

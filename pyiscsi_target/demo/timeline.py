@@ -146,7 +146,7 @@ def _disk(simulation: Simulation) -> Panel:
     lines = (
         owner,
         Text("type 5, WE-RO" if simulation.scene.owner else ""),
-        Text(f"{len(simulation.scene.log.writers)} records"),
+        Text(f"{simulation.scene.log.last_number} records"),
         Text(f"{simulation.scene.now_s():.1f} s", "dim"),
     )
     return Panel(Group(*lines), title="Disk", border_style="white")

@@ -44,7 +44,22 @@ _INCIDENTS = {
     "network": "Disconnect the network",
     "slow": "Slow down the disk",
 }
+_CONTROL, _FINISH = "control", "finish"
 _AGAIN, _ANOTHER = "again", "another"
+
+
+class _Run:
+    """A simulation, and what the web UI shows of it. It accepts button presses before it starts."""
+
+    def __init__(self, server: DemoServer, seed: int, timing: Timing) -> None:
+        self.seed = seed
+        self.story: deque[Event] = deque(maxlen=EVENTS_MAXIMUM)
+        self.outcome: list[str] | None = None
+        self.simulation = server.simulation(plan(seed), timing, self._on_event)
+
+    def _on_event(self, event: Event) -> None:
+        if event.type != "record":  # each node already shows its latest record
+            self.story.append(event)
 
 
 class WebDemo:
@@ -57,42 +72,32 @@ class WebDemo:
         self.failures: list[str] = []
         self._server = server
         self._timing = timing
-        self._seed = seed
+        self._run = _Run(server, seed, timing)
         self._start_requested = asyncio.Event()  # set to start the next run
         self._was_opened = False
-        self._prepare()
         server.app.status.demo = self._on_status_request
         server.app.handlers["demo"] = self._on_request
-
-    def _prepare(self) -> None:
-        self._story: deque[Event] = deque(maxlen=EVENTS_MAXIMUM)
-        self._outcome: list[str] | None = None
-        self._simulation = self._server.simulation(plan(self._seed), self._timing, self._on_event)
-
-    def _on_event(self, event: Event) -> None:
-        if event.type != "record":  # each node already shows its latest record
-            self._story.append(event)
 
     async def run(self) -> None:
         """Run a simulation on each request. A new request interrupts the current run."""
         while True:
             await self._start_requested.wait()
             self._start_requested.clear()
-            self._prepare()
-            running = asyncio.create_task(self._perform())
+            run = self._run
+            running = asyncio.create_task(self._perform(run))
             try:
                 await self._start_requested.wait()
             finally:
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)
-                await self._simulation.close()
+                await run.simulation.close()
 
-    async def _perform(self) -> None:
+    async def _perform(self, run: _Run) -> None:
         try:
-            self._outcome = paragraphs(await self._server.perform(self._simulation))
+            run.outcome = paragraphs(await self._server.perform(run.simulation))
         except (DemoFailed, ClientError) as error:
-            self.failures.append(f"seed {self._seed}: {error}")
-            self._outcome = [f"The demo failed: {error}"]
+            self.failures.append(f"seed {run.seed}: {error}")
+            run.outcome = [f"The demo failed: {error}"]
 
     # The web UI
 
@@ -104,9 +109,9 @@ class WebDemo:
 
     def report(self) -> DemoReport:
         """Return the state to display in the web UI."""
-        scene, nodes = self._simulation.scene, self._simulation.nodes.values()
+        simulation = self._run.simulation
         return {
-            "seed": self._seed,
+            "seed": self._run.seed,
             "nodes": [
                 {
                     "name": node.name,
@@ -116,46 +121,60 @@ class WebDemo:
                     "registered": node.registered,
                     "last_record": node.last_record,
                 }
-                for node in nodes
+                for node in simulation.nodes.values()
             ],
-            "owner": scene.owner,
+            "owner": simulation.scene.owner,
+            "is_network_cut": simulation.is_network_cut,
+            "is_controlled": simulation.is_controlled,
             "story": [
                 {"at_s": event.at_s, "node": event.node, "type": event.type, "text": event.sentence}
-                for event in self._story
+                for event in self._run.story
             ],
             "actions": self._actions(),
-            "outcome": self._outcome,
+            "outcome": self._run.outcome,
         }
 
     def _actions(self) -> list[DemoAction]:
-        if self._outcome is not None:
+        if self._run.outcome is not None:
             return [_action(_AGAIN, "Run again"), _action(_ANOTHER, "Run another scenario")]
-        scene = self._simulation.scene
-        owner = scene.owner or "A"
-        last_writers = [*islice(reversed(scene.log.writers.values()), BUSY_RECORDS)]
-        is_ready = self._simulation.is_steady and last_writers.count(owner) == BUSY_RECORDS
-        return [
+        simulation = self._run.simulation
+        owner = simulation.scene.owner or "A"
+        last_writers = [*islice(reversed(simulation.scene.log.writers.values()), BUSY_RECORDS)]
+        is_busy = last_writers.count(owner) == BUSY_RECORDS
+        is_ready = simulation.is_steady and is_busy and not simulation.is_finishing
+        incidents = [
             _action(type, label.format(owner=owner), enabled=is_ready)
             for type, label in _INCIDENTS.items()
+        ]
+        # These are separate buttons, so that a second click on the first cannot end the run.
+        return [
+            *incidents,
+            _action(_CONTROL, "Take control", enabled=not simulation.is_controlled),
+            _action(_FINISH, "Finish", enabled=not simulation.is_finishing),
         ]
 
     async def _on_request(self, request: DemoRequest) -> Json:
         """Handle a button press. "again" restarts immediately, with `seed` if one is given."""
         action, seed = request.action, request.seed
         if action in _INCIDENTS:
-            self._simulation.press(cast(IncidentType, action))
+            self._run.simulation.press(cast(IncidentType, action))
+        elif action == _CONTROL:
+            self._run.simulation.take_control()
+        elif action == _FINISH:
+            self._run.simulation.finish()
         elif action == _ANOTHER:
             self._restart(random.randint(0, SEED_MAXIMUM))
         elif action == _AGAIN:
             if not 0 <= (seed or 0) <= SEED_MAXIMUM:
                 raise ControlError(f"seed: must be a number from 0 to {SEED_MAXIMUM}")
-            self._restart(self._seed if seed is None else seed)
+            self._restart(self._run.seed if seed is None else seed)
         else:
             raise ControlError(f"unknown action {action!r}")
-        return {"seed": self._seed}
+        return {"seed": self._run.seed}
 
     def _restart(self, seed: int) -> None:
-        self._seed = seed
+        self._run = _Run(self._server, seed, self._timing)
+        self._was_opened = True  # so that the first status request does not start this run again
         self._start_requested.set()
 
 

@@ -63,3 +63,9 @@ def test_web_ui_gets_one_paragraph_for_each_incident():
     assert re.findall(r"[\d.]+(?= s)", failover) == ["3.3", "1.1", "2.1", "0.08"]
     assert "node B took over" in failover
     assert [kept, total] == summary(Outcome([Kept("slow", "B", "A")], 32))
+
+
+def test_summary_of_a_long_run_counts_what_is_no_longer_kept():
+    outcome = Outcome([TAKEOVER] * 2, 900, omitted_results=5, retired_records=128)
+    heading, _, _, total = paragraphs(outcome)
+    assert re.findall(r"\d+", heading + total) == ["2", "7", "900", "128"]

@@ -7,18 +7,21 @@ from dataclasses import replace
 import pytest
 
 from pyiscsi_target.client import ClientError, CommandFailed, Reservations, Result, Session, Status
+from pyiscsi_target.demo import shared_log
 from pyiscsi_target.demo.incidents import Incident
 from pyiscsi_target.demo.node import Node
-from pyiscsi_target.demo.outcome import Kept, Takeover
+from pyiscsi_target.demo.outcome import Kept, Outcome, Takeover
 from pyiscsi_target.demo.scene import WINDOWS, Timing
 from pyiscsi_target.demo.server import demo_server
 from pyiscsi_target.demo.shared_log import DemoFailed, Record
+from pyiscsi_target.demo.simulation import RECOVERY_MAXIMUM_S
 from pyiscsi_target.demo.story import Event, EventType
 from pyiscsi_target.scsi.reservations import State
 from tests.support.scenarios.fast_failover import FAST
 from tests.support.storage.logical_unit import overwrite_raw_image
 
 BLOCK = 512
+RING_BLOCKS = 16
 POWER_OF_A = Incident("power", "A", 1.0)
 POWER_OF_B = Incident("power", "B", 1.0)
 NETWORK = Incident("network", "A", 1.0)
@@ -34,6 +37,7 @@ class Scenario:
         self.unit = server.app._units["quorum"]
         self._server = server
         self._hooks: dict[tuple[EventType, str], Callable[[], None]] = {}
+        self._running: asyncio.Task[Outcome]
         self.prepare(POWER_OF_A)
 
     def prepare(self, *incidents, timing=FAST):
@@ -43,6 +47,23 @@ class Scenario:
     async def run(self, *incidents, timing=FAST):
         self.prepare(*incidents, timing=timing)
         return await self._server.perform(self.simulation)
+
+    def start(self, *incidents, timing=FAST):
+        self.prepare(*incidents, timing=timing)
+        self._running = asyncio.create_task(self._server.perform(self.simulation))
+        return self._running
+
+    async def until(self, condition):
+        """Wait for a condition, during which the run that `start` began must not end."""
+        while not condition():
+            await asyncio.wait([self._running], timeout=FAST.record_s)
+            assert not self._running.done(), self._running.result()
+
+    async def write(self, count):
+        """Wait until the nodes have written `count` more records."""
+        log = self.simulation.scene.log
+        last = log.last_number + count
+        await self.until(lambda: log.last_number >= last)
 
     def at(self, type, who, hook):
         self._hooks[type, who] = hook
@@ -216,19 +237,85 @@ class TestIncidents:
         (takeover,) = (await scenario.run(NETWORK)).results
         assert takeover.new == "B"
 
-    @pytest.mark.slow
-    async def test_button_press_replaces_the_planned_incident(self, scenario):
-        """A press is ignored unless the cluster is in a steady state."""
-        scenario.prepare(POWER_OF_B, timing=replace(FAST, lead_s=0.5))
-        scenario.simulation.press("slow")  # not started yet
-        assert not scenario.simulation.is_steady
+
+class TestPresenter:
+    async def test_nothing_fails_and_the_run_continues_until_it_is_finished(self, scenario):
+        running = scenario.start(POWER_OF_A, timing=replace(FAST, lead_s=0.0, together_s=0.0))
+        scenario.simulation.take_control()
+        await scenario.write(20)
+        scenario.simulation.finish()
+        outcome = await running
+        assert outcome.results == []
+        assert scenario.transcript[5:] == [f"B reads all {outcome.last_record} records"]
+
+    async def test_press_takes_control_and_is_ignored_during_an_incident(self, scenario):
         scenario.at("record", "A", lambda: scenario.simulation.press("power"))
         scenario.at("power", "A", lambda: scenario.simulation.press("slow"))
-        outcome = await scenario.simulation.run()
-        first, second = outcome.results
-        assert isinstance(first, Takeover)
-        assert isinstance(second, Takeover)
-        assert (first.new, second.new) == ("B", "A")
+        running = scenario.start(POWER_OF_B, timing=replace(FAST, lead_s=60.0))
+        await scenario.until(lambda: scenario.simulation.scene.owner == "B")
+        assert scenario.simulation.is_controlled
+        scenario.simulation.finish()
+        assert [result.new for result in (await running).results] == ["B"]
+
+    @pytest.mark.slow(after=1)
+    @pytest.mark.parametrize("button", ["finish", "take_control"])
+    async def test_failover_that_has_begun_completes(self, scenario, button):
+        running = scenario.start(POWER_OF_A, POWER_OF_B)
+        scenario.at("power", "A", getattr(scenario.simulation, button))
+        if button == "take_control":
+            await scenario.until(lambda: scenario.simulation.is_controlled)
+            await scenario.until(lambda: scenario.simulation.is_steady)
+            await scenario.write(20)
+            scenario.simulation.finish()
+        assert [result.new for result in (await running).results] == ["B"]
+        assert scenario.a.is_healthy
+
+    async def test_long_pause_is_not_mistaken_for_a_failed_recovery(self, scenario):
+        running = scenario.start()
+        scenario.simulation.take_control()
+        await scenario.write(1)
+        scenario.simulation.scene._started_s -= 2 * RECOVERY_MAXIMUM_S
+        await scenario.write(20)
+        scenario.simulation.finish()
+        await running
+
+
+@pytest.fixture
+def small_ring(monkeypatch):
+    monkeypatch.setattr(shared_log, "CHUNK_BLOCKS", 2)
+    monkeypatch.setattr(shared_log, "RING_BLOCKS", RING_BLOCKS)
+
+
+@pytest.mark.usefixtures("small_ring")
+class TestLongRuns:
+    @pytest.mark.slow(after=1)
+    @pytest.mark.parametrize("failovers", [2, 8])
+    async def test_records_and_results_are_bounded(self, scenario, monkeypatch, failovers):
+        monkeypatch.setattr("pyiscsi_target.demo.scene.RESULTS_MAXIMUM", 1)
+        running = scenario.start()
+        scenario.simulation.take_control()
+        for _ in range(failovers):
+            await scenario.write(RING_BLOCKS)
+            scenario.simulation.press("power")
+            await scenario.until(lambda: not scenario.simulation.is_steady)
+            await scenario.until(lambda: scenario.simulation.is_steady)
+        scenario.simulation.finish()
+        outcome = await running
+        assert (len(outcome.results), outcome.omitted_results) == (1, failovers - 1)
+        assert 0 < outcome.last_record - outcome.retired_records <= RING_BLOCKS
+        assert await scenario.a.session.read(0, 1 + RING_BLOCKS, 1) == bytes(BLOCK)
+
+    async def test_next_run_erases_a_log_that_has_wrapped_around(self, scenario):
+        for number in range(2, RING_BLOCKS + 2):
+            scenario.put(shared_log.block_of(number), Record(number, "B").encode(BLOCK))
+        await scenario.a.log_in()
+        await scenario.a.clear_disk()
+        assert not any(await scenario.a.session.read(0, 1, RING_BLOCKS))
+
+    async def test_lost_record_is_detected_before_its_block_is_reused(self, scenario):
+        scenario.prepare(timing=ENDLESS)
+        scenario.at("record", "A", lambda: scenario.put(1, bytes(BLOCK)))
+        await scenario.fails("record 1 of node A was acknowledged but is missing")
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ async def test_demo_starts_when_viewed_and_restarts_on_request(server):
         None,
         [],
         None,
-        [],
+        ["Take control", "Finish"],
     )
     for _ in range(2):
         demo = await page.until(lambda demo: demo["outcome"])
@@ -72,17 +72,36 @@ async def test_demo_starts_when_viewed_and_restarts_on_request(server):
 async def test_buttons_cause_incidents_and_seeds_are_validated(server):
     stage, page = WebDemo(server, CLASSIC_SEED, ENDLESS), Page(server)
     running = asyncio.create_task(stage.run())
-    demo = await page.until(labels)
-    assert labels(demo) == ["Power off node A", "Disconnect the network", "Slow down the disk"]
+    demo = await page.until(lambda demo: "Power off node A" in labels(demo))
+    assert labels(demo)[1:] == [
+        "Disconnect the network",
+        "Slow down the disk",
+        "Take control",
+        "Finish",
+    ]
     assert demo["nodes"][0]["last_record"] >= BUSY_RECORDS
     await page.press("power")
     demo = await page.until(lambda demo: demo["owner"] == "B")
+    assert demo["is_controlled"]
     await page.press("again", seed=7)  # like a URL with this seed
     demo = await page.until(lambda demo: demo["owner"] == "A")
-    assert (demo["seed"], demo["outcome"]) == (7, None)
+    assert (demo["seed"], demo["outcome"], demo["is_controlled"]) == (7, None, False)
     for action, seed in (("again", 10_000), ("again", "x"), ("again", True), ("explode", None)):
         with pytest.raises(ControlError, match=r"seed: must be|unknown action"):
             await page.press(action, seed=seed)
+    running.cancel()
+
+
+async def test_presenter_takes_control_before_the_run_starts_and_finishes_it(server):
+    stage, page = WebDemo(server, CLASSIC_SEED, replace(FAST, lead_s=0.0)), Page(server)
+    await page.press("control")
+    running = asyncio.create_task(stage.run())
+    demo = await page.until(lambda demo: "Power off node A" in labels(demo))
+    assert (demo["is_network_cut"], labels(demo)[3:]) == (False, ["Finish"])
+    await page.press("finish")
+    demo = await page.until(lambda demo: demo["outcome"])
+    last_record = demo["nodes"][0]["last_record"]
+    assert demo["outcome"] == [f"All {last_record} records are on the disk, unchanged."]
     running.cancel()
 
 

@@ -322,6 +322,10 @@ class DemoReport(TypedDict):
     nodes: list[DemoNode]
     owner: str | None
     """the node that has reserved the disk"""
+    is_network_cut: bool
+    """whether the network between the nodes is disconnected"""
+    is_controlled: bool
+    """whether a presenter has taken control, so that only buttons cause failures"""
     story: list[DemoEvent]
     actions: list[DemoAction]
     outcome: list[str] | None

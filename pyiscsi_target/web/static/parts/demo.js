@@ -18,10 +18,9 @@ export function followSeed({ demo }, change) {
   wanted = null;
 }
 
-export function drawDemoTitle({ seed }) {
-  return viewTitle("Failover demo", {
-    subtitle: `Two simulated nodes share a disk over real iSCSI sessions. Seed ${seed}: this URL repeats the same run.`,
-  });
+export function drawDemoTitle({ seed, is_controlled: isControlled, outcome }) {
+  const mode = isControlled && !outcome ? "Nothing fails until you press a button." : `Seed ${seed}: this URL repeats the same run.`;
+  return viewTitle("Failover demo", { subtitle: `Two simulated nodes share a disk over real iSCSI sessions. ${mode}` });
 }
 
 export function drawDemo({ demo }, change) {
@@ -29,9 +28,8 @@ export function drawDemo({ demo }, change) {
   const { story } = demo;
   const [left, right] = demo.nodes;
   return h("section.demo", { "aria-label": "Demo cluster", key: "demo" },
-    h("div.stage", node(left, demo), disk(demo), node(right, demo)),
-    h("div.actions", demo.actions.map(({ action, label, enabled }) =>
-      h("button", { disabled: !enabled, onclick: () => change("POST", "api/demo", { action }) }, label))),
+    h("div.stage", node(left, demo), links(demo), node(right, demo)),
+    buttons(demo, change),
     h("div.telling",
       h("div",
         sentence(story.at(-1)),
@@ -39,6 +37,21 @@ export function drawDemo({ demo }, change) {
       h("ol.story", { tabindex: 0, "aria-label": "Demo events, newest first" },
         story.map((step, number) => h("li", { class: `event-${step.type}`, key: number },
           h("span.after", `${step.at_s.toFixed(1)} s`), h("b", step.node), h("span", withWholeQuantities(step.text)))).reverse())));
+}
+
+// A button with the `disabled` attribute would lose the focus. When a run starts or ends, its buttons
+// are replaced, and the focus moves to the first one that can be pressed.
+function buttons({ actions }, change) {
+  const focused = document.activeElement;
+  if (focused?.matches(".demo button")) {
+    queueMicrotask(() => { // after the page has been drawn
+      if (!focused.isConnected) document.querySelector(".demo button:not([aria-disabled])")?.focus({ preventScroll: true });
+    });
+  }
+  return h("div.actions", actions.map(({ action, label, enabled }) => {
+    const onclick = () => enabled && change("POST", "api/demo", { action });
+    return h("button", { key: action, name: action, "aria-disabled": !enabled && "true", onclick }, label);
+  }));
 }
 
 function sentence(step) {
@@ -64,9 +77,14 @@ function node(one, { owner }) {
     h("p.soft", record === null ? "no record yet" : `record ${record}`));
 }
 
-function disk({ owner, nodes }) {
+// Draw what connects the nodes: the network that carries their heartbeats, and the disk.
+function links({ owner, nodes, is_network_cut: isCut }) {
   const arm = (one) => h("span", { class: `arm ${isOff(one) ? "cut" : styleOf(one, owner)}` },
     isOff(one) && h("i.sign.cross"));
-  return h("div.shared",
-    arm(nodes[0]), h("span.platter", owner ? `${owner} owns the disk` : "No owner"), arm(nodes[1]));
+  const network = h("span", { class: `network ${isCut ? "cut" : ""}` },
+    isCut && h("i.sign.cross"), isCut ? "Network disconnected" : "Heartbeat network");
+  const wire = h("span", { class: `wire ${isCut ? "cut" : ""}` });
+  return h("div.links",
+    h("div.shared", wire, network, wire),
+    h("div.shared", arm(nodes[0]), h("span.platter", owner ? `${owner} owns the disk` : "No owner"), arm(nodes[1])));
 }
