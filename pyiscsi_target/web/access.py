@@ -83,7 +83,10 @@ class Access:
         limit = ANONYMOUS_BODY_MAX if role is Role.ANONYMOUS and not is_public else BODY_MAX
         if denial := (None if is_public else _denial(scope, role)) or _too_long(scope, limit):
             status, why = denial
-            headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
+            # RFC 6750 3.1: This tells an invalid token from a valid one that permits too little.
+            is_invalid = bool(token) and role is Role.ANONYMOUS
+            challenge = 'Bearer error="invalid_token"' if is_invalid else "Bearer"
+            headers = {"WWW-Authenticate": challenge} if status == HTTPStatus.UNAUTHORIZED else {}
             await JSONResponse({"detail": why}, status, headers)(scope, receive, send)
             return
         if role is not Role.ANONYMOUS:

@@ -15,14 +15,16 @@ from tests.support.frontends.browser import (
     open_page,
 )
 from tests.support.system.process import child
+from tests.web.test_layout import PROJECTOR
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+COMMAND = [sys.executable, "-m", "pyiscsi_target", "demo", "failover", "--web"]
 
 
 @pytest.mark.exhaustive
 async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
-    command = [sys.executable, "-m", "pyiscsi_target", "demo", "failover", "--web"]
-    with child(command, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
+    with child(COMMAND, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
         address = process.wait_for_line("http://.*")[0]
         url = address.partition("?")[0]
         assert process.wait_for_line(r"ssh -L (\d+):(127.0.0.1:\1) ")[2] in url
@@ -46,3 +48,36 @@ async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
     host, _, port = url.removeprefix("http://").rstrip("/").partition(":")
     with pytest.raises(ConnectionLost, match="no connection"):
         await Session.connect(Portal(host, int(port)), "iqn.2026-11.lab.example:none")
+
+
+@pytest.mark.exhaustive
+async def test_presenter_runs_the_demo_by_keyboard_on_a_projector(tmp_path, browser):
+    async def press_key(name):
+        button = page.get_by_role("button", name=name)
+        await expect(button).to_be_enabled()
+        await button.press("Enter")
+        return button
+
+    with child(COMMAND, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
+        address = process.wait_for_line("http://.*")[0]
+        async with open_page(browser, address.partition("?")[0], viewport=PROJECTOR) as page:
+            await page.goto(address)
+            control = await press_key("Take control")
+            await expect(control).to_be_disabled()
+            await expect(control).to_be_focused()
+            buttons_at = await page.locator(".demo .actions").bounding_box()
+            disconnect = await press_key("Disconnect the network")
+            await expect(page.locator(".network.cut")).to_be_visible()
+            await expect(page.locator(".player").last).to_contain_text("no heartbeat")
+            assert await page.locator(".demo .actions").bounding_box() == buttons_at
+            for sentence in ("challenges the owner", "tries to write anyway"):
+                await expect(page.locator(".told")).to_contain_text(sentence)
+                await expect(page.locator(".told")).to_be_in_viewport(ratio=1)
+            await expect(disconnect).to_be_focused()
+            await press_key("Finish")
+            await expect(page.locator(".outcome p")).to_contain_text(["defended", "unchanged"])
+            await expect(page.locator(".outcome")).to_be_in_viewport(ratio=1)
+            await expect(page.get_by_role("button", name="Run again")).to_be_focused()
+            assert await accessibility_violations(page) == []
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 0

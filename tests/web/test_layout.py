@@ -1,13 +1,15 @@
-"""Every view, with long names and lists, on a desktop and on a phone."""
+"""Every view, with long names and lists, on a desktop, a projector and a phone."""
 
 import pytest
 
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from tests.support.frontends.browser import (
     accessibility_violations,
     expect,
     go_to,
     layout_problems,
     open_page,
+    press,
 )
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.server import Setup, serving
@@ -15,6 +17,7 @@ from tests.web.test_page import LAPTOP, NODE, TYPE, Node
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
+PROJECTOR = {"width": 853, "height": 480}  # 1280 x 720 at 150%
 DISKS = ["quorum", "sqlserver_transaction_logs", "database", "tempdb", "x" * 60]
 NODES = [f"sqlclusternode{number}" for number in range(1, 5)]
 VIEWS = [
@@ -97,6 +100,37 @@ async def test_five_disks_and_a_long_failover_fit_on_the_first_screen(tmp_path, 
                 await expect(page.locator(part)).to_be_in_viewport(ratio=1)
             assert await layout_problems(page) == []
             assert await page.locator(".steps .after").last.evaluate(lines_of_long_time) == 1
+        await second.session.close()
+
+
+@pytest.mark.exhaustive
+async def test_failover_and_restore_fit_on_a_projector(tmp_path, browser):
+    disks = {name: {"path": f"{name}.vhdx", "size": "8 MiB"} for name in ("quorum", "data")}
+    with serving(Setup(disks, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        await succeeds("disk", "snapshot", tmp_path / "config.toml", "monday", "data")
+        first, second = Node(server, "node1", 1), Node(server, "node2", 2)
+        await first.join()
+        await second.join()
+        await first.reservations.reserve(first.key, TYPE)
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url, viewport=PROJECTOR) as page:
+            await expect(page.locator(".cluster")).to_be_in_viewport(ratio=1)
+            header_at = await page.locator("header").bounding_box()
+            await first.write()
+            first.session.drop()
+            await expect(page.locator(".health")).to_have_text("Failover in progress")
+            assert await page.locator("header").bounding_box() == header_at
+            await expect(page.locator(".cluster")).to_be_in_viewport(ratio=1)
+            assert await layout_problems(page) == []
+
+            await go_to(page, "Disks", "data")
+            await press(page, "Restore")
+            reason = page.get_by_role("dialog").locator("h2 + * > .complaint")
+            await expect(reason).to_be_in_viewport(ratio=1)
+            for reasons in (0, 1):
+                await page.get_by_label("Restore anyway").press("Space")
+                await expect(reason).to_have_count(reasons)
+                await expect(page.get_by_label("Restore anyway")).to_be_focused()
         await second.session.close()
 
 

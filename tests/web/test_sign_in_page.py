@@ -89,3 +89,23 @@ async def test_a_local_reader_signs_in_to_finish_an_action(tmp_path, browser):
             await expect(dialog.get_by_label("Password")).to_be_focused()
             await fill(dialog, "Sign in", Password=PASSWORD)
             await confirm(page)
+
+
+@pytest.mark.exhaustive
+async def test_credentials_of_another_server_are_forgotten_without_an_error(tmp_path, browser):
+    with serving(Setup(DISKS, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        url = web_url(server)
+        async with open_page(browser, url) as page:
+            await page.goto(f"{url}#token=of-the-demo")
+            await go_to(page, "Disks")
+            await press(page, "Create disk")
+            dialog = page.get_by_role("dialog")
+            await expect(dialog.get_by_label("Token")).to_be_focused()
+            await expect(dialog.locator(".complaint")).to_have_count(0)
+            assert await page.evaluate("sessionStorage.length") == 0
+            await fill(dialog, "Continue", Token="mistyped")
+            await expect(dialog.locator(".complaint")).to_contain_text("invalid")
+            read_token = (await succeeds("web", tmp_path / "config.toml")).stdout.strip()
+            await fill(dialog, "Continue", Token=read_token)
+            await expect(dialog.locator(".complaint")).to_contain_text("read-only")
+            assert await page.evaluate("sessionStorage.length") == 1

@@ -255,7 +255,7 @@ class AddNotification(_NotificationFields):
     button = Button("notifications", "Add notification", "Add a notification", "Add")
 
     action: Literal["add-notification"] = "add-notification"
-    name: Annotated[Text, FormField("Name", "admins")]
+    name: Annotated[Text, FormField("Name", "admins", choices="new notification")]
     url: Annotated[_Url, replace(_URL, is_implied=_needs_url)] = None
     password: Annotated[_Password, replace(_PASSWORD, is_implied=_needs_password)] = None
 

@@ -6,7 +6,7 @@ because a reload triggered by a signal has no client.
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -162,6 +162,7 @@ async def _report(
         harmful=await _locate(harmful, decision.config, file),
         reasons=reasons,
         warnings=warnings,
+        requested={finding.text for finding in decision.advisory if finding.is_requested},
         errors=result.errors,
         applied=applied,
         logs=not request.dry_run,
@@ -252,6 +253,7 @@ def _response(
     harmful: Sequence[Problem] = (),
     reasons: Sequence[str] = (),
     warnings: Sequence[str] = (),
+    requested: Container[str] = (),  # the warnings that only restate a change
     errors: Sequence[str] = (),
     applied: bool = False,
     logs: bool,
@@ -263,7 +265,13 @@ def _response(
             log_event(_log, logging.ERROR, "reload_unfinished", reason=error)
     if logs and applied:
         for warning in warnings:
-            log_event(_log, logging.WARNING, "reload_warning", reason=warning)
+            log_event(
+                _log,
+                logging.WARNING,
+                "reload_warning",
+                reason=warning,
+                is_requested=warning in requested or None,
+            )
         for change in changes:
             log_event(
                 _log,

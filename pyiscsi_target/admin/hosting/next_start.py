@@ -165,6 +165,11 @@ def _warnings(messages: Iterable[Message]) -> Iterator[Finding]:
 
 def warning_text(key: KeyPath, why: str) -> str:
     """Return a warning about a config key as a sentence."""
+    match key:  # unmapping a disk causes these, so its user may never have seen the config
+        case ("targets", target, "luns"):
+            return f"Target {target} {why}."
+        case ("targets", target, "initiators", _, "luns"):
+            return f"An initiator's LUN map on target {target} {why}."
     # Omit list indexes from the key, so that the warning stays the same when other entries are
     # removed.
     name = spell(tuple(part for part in key if isinstance(part, str))) or "config"

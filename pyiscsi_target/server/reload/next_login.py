@@ -110,7 +110,10 @@ class _Rehearsal:
         reached = [self._connect(peer) for peer in host.peers]
         for old_peer, peer in zip(host.peers, reached, strict=True):
             if (reason := self._why_denied(host, old_peer, peer, reached[0])) is not None:
-                yield _finding(host, old_peer, f"will not be able to log in again: {reason}")
+                text = f"will not be able to log in again: {reason}"
+                target = self._running.config.targets.get(host.target)
+                is_withdrawn = target is None or not target.enabled
+                yield _finding(host, old_peer, text, is_requested=is_withdrawn)
             elif peer is not None:
                 yield from self._luns(host, peer)
                 yield from self._discovery(host, peer)
@@ -156,9 +159,11 @@ class _Rehearsal:
     def _luns(self, host: ConnectedHost, peer: Peer) -> Iterator[Finding]:
         name = host.login.initiator_name
         luns = self._running.targets.luns_for(host.target, name, peer.address) or {}
+        mapped = self._running.config.targets[host.target].disks
         for lun, disk in host.luns.items():
             if luns.get(lun) != disk:
-                yield _finding(host, peer, f'will no longer have disk "{disk}" as LUN {lun}')
+                text = f'will no longer have disk "{disk}" as LUN {lun}'
+                yield _finding(host, peer, text, is_requested=disk not in mapped)
 
     def _discovery(self, host: ConnectedHost, peer: Peer) -> Iterator[Finding]:
         own = Endpoint(peer.local_address.partition("%")[0], peer.local_endpoint.port)
@@ -171,6 +176,7 @@ class _Rehearsal:
             yield _finding(host, peer, text)
 
 
-def _finding(host: ConnectedHost, peer: Peer, text: str) -> Finding:
+def _finding(host: ConnectedHost, peer: Peer, text: str, *, is_requested: bool = False) -> Finding:
     who = f"{host.login.initiator_name} at {peer.address}"
-    return Finding(("targets", host.target), f"On target {host.target}, {who} {text}.")
+    sentence = f"On target {host.target}, {who} {text}."
+    return Finding(("targets", host.target), sentence, is_requested=is_requested)

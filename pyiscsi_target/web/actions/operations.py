@@ -10,8 +10,8 @@ After a restart, the web process resumes following the long actions.
 
 import asyncio
 import logging
+import re
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -151,13 +151,17 @@ class Operation:
 
 def _title(action: Action) -> str:
     """Return the title of the action's dialog. It never refers to a secret."""
+    summary = action.summary.removesuffix(".")
     if action.button is None:
-        return action.summary.removesuffix(".")
+        return summary
     values = {
-        name: ", ".join(value) if isinstance(value, tuple) else value or ""
+        name: ", ".join(value) if isinstance(value, tuple) else value
         for name, value in (action.model_dump() | action.model_dump(by_alias=True)).items()
     }
-    return action.button.title.format_map(defaultdict(str, values))
+    title = action.button.title
+    if not all(values.get(name) for name in re.findall(r"\{(\w+)\}", title)):
+        return summary  # the request has omitted an optional field, such as the only target
+    return title.format_map(values)
 
 
 class Operations:

@@ -13,6 +13,8 @@ function unreachable(cause) {
   throw new Unreachable("the server is not responding", { cause });
 }
 
+export let wasTokenRejected = false; // the server has rejected this tab's last token as invalid
+
 // Dispatches "change" when the credentials change, even in another tab.
 export const credentials = new EventTarget();
 const announce = () => credentials.dispatchEvent(new Event("change"));
@@ -34,6 +36,7 @@ export function takeToken(fragment = "") {
 // `text`: the token, or a URL that ends with it.
 export function setToken(text) {
   sessionStorage.setItem(TOKEN, /[\w-]*$/.exec(text.trim())[0]);
+  wasTokenRejected = false;
   announce();
 }
 
@@ -44,6 +47,7 @@ export function hasToken() {
 export function setSignIn(token) {
   sessionStorage.removeItem(TOKEN);
   localStorage.setItem(SIGN_IN, token);
+  wasTokenRejected = false;
   announce();
 }
 
@@ -61,10 +65,19 @@ async function fetchAuthorized(path, options) {
   const tokens = [localStorage.getItem(SIGN_IN), sessionStorage.getItem(TOKEN)].filter(Boolean);
   let response;
   do {
-    const authorization = tokens.length ? { Authorization: `Bearer ${tokens.shift()}` } : {};
+    const token = tokens.shift();
+    const authorization = token ? { Authorization: `Bearer ${token}` } : {};
     response = await fetch(path, { ...options, headers: { ...options.headers, ...authorization } }).catch(unreachable);
+    if (response.headers.get("WWW-Authenticate")?.includes('error="invalid_token"')) forgetToken(token);
   } while (response.status === 401 && tokens.length);
   return response;
+}
+
+// Forget a rejected token, such as that of an earlier server at this address, unless it has been replaced.
+function forgetToken(token) {
+  if (token !== sessionStorage.getItem(TOKEN)) return;
+  sessionStorage.removeItem(TOKEN);
+  wasTokenRejected = true;
 }
 
 // Send a request and return its JSON response. Throws Unauthorized, Unreachable, or an Error with the server's message,

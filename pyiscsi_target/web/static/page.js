@@ -124,7 +124,7 @@ function drawHeader(tone, state) {
   return [
     h("a.skip", { href: "#", onclick: skip }, "Skip to main content"),
     h("a.brand", { href: href("overview") }, h("span.logo"), "pyiscsi-target"),
-    h("p.server", status && [h("b", status.server.name), h("span", `Version ${status.server.version}`)]),
+    h("p.server", status && [h("b", status.server.name), " ", h("span", `Version ${status.server.version}`)]),
     h("a", { class: `health ${tone}`, href: href("overview") },
       tone && icon(HEALTH_ICONS[tone]), h("span.state", { key: "state", role: "status" }, state)),
     h("div.switches", namesSwitch(), themeSwitch(icon("moon")), status && accountLink()),
@@ -144,6 +144,7 @@ function outageBanner() {
 function receive(event, value) {
   if (event === "status") {
     if (status && status.server.version !== value.server.version) location.reload(); // load the new UI
+    if (status && status.server.started !== value.server.started) loadAccount(); // it may be another server
     status = value;
     outage = null;
     clockAhead = Date.now() - Date.parse(status.time);

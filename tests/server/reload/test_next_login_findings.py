@@ -58,6 +58,21 @@ def test_disk_that_leaves_its_lun_is_reported(layout, luns):
     assert 'disk "logs" as LUN 1' in text
 
 
+@pytest.mark.parametrize(
+    ("change", "is_requested"),
+    [
+        ({"target": {"luns": {0: "data"}}}, True),
+        ({"target": {"enabled": False}}, True),
+        ({"names": [OTHER_TARGET]}, True),
+        ({"target": {"luns": {0: "data", 2: "logs"}}}, False),
+        ({"portals": [SECOND]}, False),
+    ],
+)
+def test_only_the_purpose_of_a_change_counts_as_requested(layout, change, is_requested):
+    (finding,) = next_login_findings([host()], layout(), layout(**change))
+    assert finding.is_requested is is_requested
+
+
 def test_disks_that_swap_their_luns_are_both_reported(layout):
     assert len(texts([host()], layout(), layout(target={"luns": {0: "logs", 1: "data"}}))) == 2
 

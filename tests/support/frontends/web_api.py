@@ -39,6 +39,7 @@ class WebApi:
         self.live = live
         self.config = directory / "config.toml"
         self.state_dir = live.app.running.config.server.state_dir
+        self.response_headers: dict[bytes, bytes] = {}  # of the last request
         self.restart()
 
     def restart(self) -> None:
@@ -98,6 +99,7 @@ class WebApi:
             sent.append(message)
 
         await self.app(scope, receive, send)
+        self.response_headers = dict(sent[0]["headers"])
         return sent[0]["status"], json.loads(b"".join(one["body"] for one in sent[1:]))
 
     async def preview(self, action: str, **request: object) -> dict[str, Any]:

@@ -286,3 +286,23 @@ async def test_job_settings_can_be_changed_but_cannot_name_a_program(page):
     await page.refused("change-backup-job", name="a", time=text)
     await page.refused("add-backup-job", name=text, folder=str(page.folder / "b"))
     await page.refused("cancel-backup-job", name="a")
+
+
+async def test_events_have_the_end_of_each_backup(page):
+    await back_up(page)
+    error = "the drive is full"
+    for origin in ("job", "cli"):  # a job logs its own result
+        arguments = {"folder": str(page.folder), "error": error, "origin": origin}
+        await asyncio.to_thread(ask, page.state_dir, "backup_ended", **arguments)
+    _, log = await page.ask("/api/events")
+    ended = [event for event in log["events"] if event["event"] == "backup_ended"]
+    assert [event.get("reason") for event in ended] == [None, error]
+    assert ended[0]["destination"] == str(page.folder)
+
+
+async def test_deleting_the_only_copies_warns_once_of_all_disks(page):
+    await apply(page, "create-disk", name="logs", size="8 MiB")
+    preview = await page.preview("delete-backup", folder=str(await back_up(page)))
+    (warning,) = preview["warnings"]
+    assert 'only good copy of disks "data", "logs"' in warning
+    assert str(page.folder) not in warning

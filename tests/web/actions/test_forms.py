@@ -1,9 +1,13 @@
 """What the server tells forms: labels and defaults, errors by field, previews and confirmations."""
 
+from pathlib import Path
+
 import pytest
 
+from pyiscsi_target.admin.actions.targets.validate import Validate
 from pyiscsi_target.web.actions.forms import forms
-from tests.support.frontends.web_api import serving_web_api
+from pyiscsi_target.web.actions.operations import Summary
+from tests.support.frontends.web_api import TOKEN, serving_web_api
 from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
 
@@ -93,3 +97,28 @@ async def test_only_a_plain_success_has_a_confirmation(tmp_path):
 def test_only_actions_with_force_offer_to_continue_anyway():
     can_force = {form["action"]: form["can_force"] for form in forms()}
     assert (can_force["detach"], can_force["create-disk"]) == (True, False)
+
+
+def test_title_of_an_operation_has_no_gap_for_an_omitted_target():
+    assert Summary.of("1", Validate(target=TARGET), Path("c")).title.endswith(f" {TARGET}")
+    assert f"{Summary.of('1', Validate(), Path('c')).title}." == Validate.summary
+
+
+async def test_unmap_quotes_no_config_key_and_marks_the_event_that_restates_it(tmp_path):
+    disks = {name: {"path": "ram:", "size": MIB} for name in ("quorum", "data")}
+    async with serving_web_api(tmp_path, disks=disks) as page:
+        await page.live.log_in()
+        preview = await page.preview("unmap", disk="quorum", force=True)
+        assert preview["warnings"][-1].startswith(f"Target {TARGET} has no LUN 0")
+        await page.do(preview)
+        _, log = await page.ask("/api/events")
+    warnings = [event for event in log["events"] if event["event"] == "reload_warning"]
+    assert [event.get("is_requested") for event in warnings] == [True, None]
+
+
+async def test_only_an_unknown_token_is_reported_as_invalid(tmp_path):
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        for token, is_invalid in (("of-the-demo", True), (TOKEN, False), ("", False)):
+            status, _ = await page.ask(authorization=f"Bearer {token}")
+            challenge = page.response_headers[b"www-authenticate"]
+            assert (status, b"invalid_token" in challenge) == (401, is_invalid)

@@ -188,3 +188,19 @@ async def test_long_result_of_an_operation_is_collapsed_except_for_errors(lab, b
         await expect(page.get_by_text("errors 8")).to_be_visible()
         await expect(page.get_by_text("output 0")).to_be_visible()
         await expect(page.get_by_text("output 8")).to_be_hidden()
+
+
+@pytest.mark.exhaustive
+async def test_forms_suggest_only_values_that_can_be_used(lab, browser):
+    await succeeds("disk", "add", lab.config, "data2", "100GiB")
+    async with open_page(browser, lab.url) as page:
+        for view, button, label, suggestion in (
+            (["Disks"], "Create disk", "Name", "data3"),
+            (["Disks", "data2"], "Expand", "New size", "200"),
+            (["Disks", "data2"], "Clone", "Name", "data2-copy"),
+        ):
+            await go_to(page, *view)
+            await press(page, button)
+            field = page.get_by_role("dialog").get_by_role("textbox", name=label)
+            await expect(field).to_have_attribute("placeholder", suggestion)
+            await page.keyboard.press("Escape")

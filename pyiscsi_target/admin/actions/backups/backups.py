@@ -229,10 +229,15 @@ class DeleteBackup(Action):
         path = local_directory(self.folder)
         outcome = delete_backup(context, path)
         if context.dry_run:
-            for disk, images in images_by_disk(backups_in(path.parent)).items():
-                if [image.backup.path for image in images if image.is_good] == [path]:
-                    text = f'has the only good copy of disk "{disk}" in {path.parent}'
-                    context.explain(f"This backup {text}.")
+            only_copies = [
+                f'"{disk}"'
+                for disk, images in images_by_disk(backups_in(path.parent)).items()
+                if [image.backup.path for image in images if image.is_good] == [path]
+            ]
+            if only_copies:
+                noun = "disk" if len(only_copies) == 1 else "disks"
+                disks = f"{noun} {', '.join(only_copies)}"
+                context.explain(f"This backup has its destination's only good copy of {disks}.")
         elif not outcome.errors:
             config = context.load()
             report_event(config.server.state_dir, "backup_deleted", path=str(path))

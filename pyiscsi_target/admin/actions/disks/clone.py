@@ -68,7 +68,7 @@ class CloneDisk(Action):
 
     action: Literal["clone"] = "clone"
     disk: Disk
-    name: Annotated[Text, FormField("Name of the new disk", "data-copy")]
+    name: Annotated[Text, FormField("Name of the new disk", "data-copy", choices="new disk")]
     snapshot: Annotated[
         Text | None, Field(description="Copy this snapshot instead of the current data.")
     ] = None

@@ -57,7 +57,7 @@ class CreateDisk(Action):
     button = Button("disks", "Create disk", "Create disk", "Create disk")
 
     action: Literal["create-disk"] = "create-disk"
-    name: Annotated[Text, FormField("Name", "data")]
+    name: Annotated[Text, FormField("Name", "data", choices="new disk")]
     size: Annotated[Text, SIZE, FormField("Size", "100 GiB")]
     target: OptionalTarget = None
     lun: Lun = None

@@ -55,7 +55,9 @@ class Resize(Action):
 
     action: Literal["grow"] = "grow"
     disk: Disk
-    size: Annotated[Text, SIZE, FormField("New size (currently {size_bytes})", "20 GiB")]
+    size: Annotated[
+        Text, SIZE, FormField("New size (currently {size_bytes})", choices="larger size")
+    ]
 
     def written_disks(self) -> Sequence[str]:
         return [self.disk]

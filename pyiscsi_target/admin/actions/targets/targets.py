@@ -41,7 +41,7 @@ class AddTarget(Action):
     button = Button("targets", "Create target", "Create target", "Create target")
 
     action: Literal["add-target"] = "add-target"
-    name: Annotated[Text, FormField("Name", "sql")]
+    name: Annotated[Text, FormField("Name", "sql", choices="new target")]
     allow: Annotated[
         tuple[Text, ...],
         Field(

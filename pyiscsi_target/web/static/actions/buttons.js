@@ -16,8 +16,10 @@ const DISMISSALS = ["dismiss", "dismiss-alert"];
 
 // `subject`: what is shown, with its `kind` (see placements.js). `main`: the action to emphasize.
 // `except`: actions that the view places itself. `first`: the one that a row shows outside its menu.
-export function actionsFor(subject, { main, first, except = [] } = {}) {
-  const forms = allForms().toSorted((a, b) => (b.action === first) - (a.action === first));
+// `titles` override those of the forms, by action.
+export function actionsFor(subject, { main, first, except = [], titles = {} } = {}) {
+  const forms = allForms().map((form) => ({ ...form, fixedTitle: titles[form.action] }))
+    .sort((a, b) => (b.action === first) - (a.action === first));
   return forms.filter(({ action }) => !except.includes(action)).flatMap((form) => {
     const about = PLACEMENTS[form.on]?.(subject);
     if (typeof about === "string") return [button({ ...form, whyUnavailable: about }, {}, subject, false)];

@@ -86,7 +86,7 @@ export async function applyImmediately(form, about) {
 function begin(form, subject, about) {
   current = {
     form,
-    subject,
+    subject: { ...subject, model },
     about,
     title: titleOf(form, about),
     request: { action: form.action, ...about },
@@ -103,6 +103,7 @@ function begin(form, subject, about) {
     error: null,
     advice: {}, // the `actions`, the `command` and the `fields` of the last error
     isForced: false,
+    isPreviewForced: false, // differs from `isForced` until the next preview arrives
     isSwitchedOn: null, // the preview's switch, or null until the server has been asked for its default
     isSwitchDefault: false, // the user has not touched the switch, so it follows the sessions
     isBusy: false,
@@ -246,7 +247,7 @@ function requestPreview(error) {
     const preview = withGracePeriod(response);
     if (isTrial && needsForce(preview)) return switchOff();
     if (isTrial) current.isSwitchedOn = true;
-    Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
+    Object.assign(current, { preview, isPreviewForced: current.isForced, error, operation: null, title: titleOf(current.form, request) });
     if (current.form.isImmediate && !error && preview.id) apply();
     else show("preview");
     if (isRestore(current.form)) refreshUntilAvailable(request, preview);
@@ -418,7 +419,7 @@ const STEPS = {
         cancel()));
   },
 
-  preview({ title, form, fields, preview, error, isBusy, isForced, isSwitchedOn }) {
+  preview({ title, form, fields, preview, error, isBusy, isPreviewForced, isSwitchedOn }) {
     const { id, changes, warnings, harmful } = preview;
     // The second click of a double click on "Continue" must not apply the change.
     const onclick = (event) => event.detail < 2 && apply();
@@ -431,15 +432,17 @@ const STEPS = {
     const ignoreIfBusy = (event) => { if (current.isBusy) event.preventDefault(); };
     return [
       heading(`${title}?`),
-      drawError(error),
+      // The parts that come and go have keys. Otherwise, the controls below them would be moved, and lose the focus.
+      error && h("div", { key: "error" }, drawError(error)),
+      (harmful.length > 0 || preview.silent_sessions) && h("div", { key: "obstacles" }, drawObstacles(preview)),
       switchOf(form) && h("label.switched", { key: "switch" },
         h("input", { type: "checkbox", role: "switch", checked: isSwitchedOn, onclick: ignoreIfBusy, onchange: toggle }), switchOf(form).label),
-      isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
-      form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
-      firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
-      drawObstacles(preview),
-      form.can_force && (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
-        h("input", { type: "checkbox", onchange: force, disabled: isBusy }), isRestore(form) ? "Restore anyway" : "Continue anyway"),
+      h("div.effects", { key: "effects" },
+        isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
+        form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
+        firstFew("div.notes", warnings.map((text) => h("p", withCode(shorten(sentence(text))))))),
+      form.can_force && (harmful.length > 0 || isPreviewForced) && h("label.check", { key: "force" },
+        h("input", { type: "checkbox", onclick: ignoreIfBusy, onchange: force }), isRestore(form) ? "Restore anyway" : "Continue anyway"),
       buttons(
         h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
         fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, fields[0].onRequest ? "Options" : "Back"),

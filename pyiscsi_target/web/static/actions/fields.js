@@ -16,6 +16,7 @@ import { settingFields } from "./setting_fields.js";
 
 const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 const IS_PRIVATE = IS_LOCAL || location.protocol === "https:";
+const GIB = 1024 ** 3;
 const REMOTE_SECRET = " Over HTTP, a generated secret is not shown to remote browsers, so you would have to read it on the server."
   + " A secret that you enter is sent unencrypted.";
 
@@ -23,16 +24,35 @@ function chapSwitch(isOn, hint) {
   return { switch: { on: "on", off: "off" }, value: isOn ? "on" : "off", isGate: true, hint };
 }
 
+// Return `name`, with a number appended if it is taken.
+function freeName(name, taken) {
+  let free = name;
+  for (let number = 2; taken.includes(free); number += 1) free = `${name}${number}`;
+  return free;
+}
+
 function mutualUser(subject, settings) {
   return subject.kind === "target" ? subject.mutual_chap_user : settings.discovery_mutual_user;
 }
 
 // One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
-// action is about, the response of GET /api/actions and the field. It returns more properties for the
-// field, or false to omit the field.
+// action is about (with the page's `model`), the response of GET /api/actions and the field. It returns
+// more properties for the field, or false to omit the field.
 // For a field that takes a list, it can also return one drop-down list for each entry.
 const CHOICES = {
-  "images": (_, { images }) => ({ suggestions: images }),
+  // A new disk's image is named after it, so the name of an unattached image is taken too.
+  "new disk": ({ disk, model }, { images = [] }, { example }) => {
+    const imageNames = images.map((path) => path.split(/[\\/]/).at(-1).replace(/\.\w+$/, ""));
+    return { placeholder: freeName(disk ? `${disk}-copy` : example, [...model.disks.keys(), ...imageNames]) };
+  },
+
+  "new target": ({ model }, _, { example }) => ({ placeholder: freeName(example, [...model.targets.keys()].map(nameOf)) }),
+
+  "new notification": (_, { notifications = {} }, { example }) => ({ placeholder: freeName(example, Object.keys(notifications)) }),
+
+  "larger size": ({ size_bytes: size }) => size > 0 ? { placeholder: `${Math.ceil((2 * size) / GIB)} GiB` } : {},
+
+  "images": (_, { images }) => ({ suggestions: images, placeholder: images[0] }),
 
   "discs": (_, { images }) => ({ suggestions: images.filter((name) => /\.iso$/i.test(name)), flagIfEmpty: "eject" }),
 
@@ -126,7 +146,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination", "notification", "recovery directories"];
+const FROM_SERVER = ["new disk", "new notification", "images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination", "notification", "recovery directories"];
 
 // Return the path of the choices that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {

@@ -10,6 +10,7 @@ const SENTENCES = {
     `Gateway "${gateway}" is now active${other ? `, replacing "${other}"` : ""}`,
   active_gateway_not_reached: ({ peer }) => `${peer} cannot reach the active gateway`,
   backup_deleted: ({ path }) => `The backup ${path} was deleted`,
+  backup_ended: ({ destination, reason }) => `The backup to ${destination} ${reason ? "did not succeed" : "was completed"}`,
   backup_job_failed: ({ job }) => `Backup job "${job}" failed`,
   backup_job_finished: ({ job, result }) => `Backup job "${job}" finished${result ? `: ${result}` : ""}`,
   backup_job_started: ({ job, destination }) => `Backup job "${job}" started writing to ${destination}`,
@@ -102,7 +103,7 @@ const SENTENCES = {
   reload_failed: () => "The new configuration could not be applied",
   reload_refused: ({ key, message }) => `The new configuration was rejected: ${key ? `${key}: ` : ""}${message}`,
   reload_unfinished: () => "The new configuration was only partly applied",
-  reload_warning: () => "The new configuration will cause a problem at the next login or start",
+  reload_warning: ({ reason }) => shorten(reason),
   request_cancelled: ({ request }) => `The request "${request}" was cancelled before it began`,
   request_done: ({ request, initiator, who }) =>
     REQUESTS[request]?.(initiator ? who : "all initiators") ?? `The request "${request}" was carried out`,
@@ -168,7 +169,12 @@ const ORIGINS = {
   cli: (user) => `Command line${user ? `, user ${user}` : ""}`,
   job: (name) => (name ? `Job "${name}"` : "Scheduled job"),
 };
-const OMITS_REASON = new Set(["problem", "logout"]); // already in the sentence, or of no interest
+const OMITS_REASON = new Set(["problem", "reload_warning", "logout"]); // already in the sentence, or of no interest
+
+// Omit the warnings that only restate a change for each node, because the change has its own event.
+export function withoutRestatements(events) {
+  return events.filter(({ is_requested: isRequested }) => !isRequested);
+}
 
 // Return where a change came from, or undefined.
 export function originOf({ origin, origin_detail: detail }) {

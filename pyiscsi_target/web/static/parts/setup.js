@@ -39,7 +39,7 @@ export function drawSetup(model) {
   const next = steps.find(({ isDone }) => !isDone);
   const canFinish = [connectStep, validateStep].some((step) => steps[STEPS.indexOf(step)].isDone);
   const close = () => { localStorage.setItem(key, "closed"); redraw(); };
-  const drawForm = ([action, options], isMain) => setupForm(action, { ...options, isMain });
+  const drawForm = ([action, options], isMain) => setupForm(action, { ...options, subject: { ...options?.subject, model }, isMain });
   return panel("Set up shared storage",
     target && h("button", { onclick: close, class: steps.slice(STEPS.indexOf(validateStep)).every(({ isDone }) => isDone) && "main" }, canFinish ? "Finish setup" : "Hide"),
     h("ol.setup", steps.map((step, index) => h("li", { class: step.isDone ? "done" : step === next && "next" },

@@ -3,7 +3,7 @@
 import { drawField } from "../actions/controls.js";
 import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
-import { hasSignIn, hasToken, send, setSignIn, setToken } from "../feed.js";
+import { hasSignIn, hasToken, send, setSignIn, setToken, wasTokenRejected } from "../feed.js";
 import { onServer, quoted, sentence, setInContainer } from "../format.js";
 
 const PATH = "api/sign-in";
@@ -14,6 +14,7 @@ const DEVICE = "pyiscsi-target device"; // outlasts a sign-in, and grants no acc
 export let account = null;
 let attempt = {}; // the last submission: its `form`, `isBusy` and `error`
 let prefersToken = false;
+let hasEnteredToken = false;
 
 export async function loadAccount() {
   account = await send("GET", PATH).catch(() => account);
@@ -155,14 +156,17 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
       document.querySelector("dialog[open]")?.close();
       return useSetupLink(token);
     }
+    hasEnteredToken = true;
     setToken(token);
     return onDone?.();
   };
   const title = needsAdmin ? "Admin token required" : "This change requires a token";
+  // A user who could read until now may not know that the tab had a token, such as the demo's.
+  const reportsRejection = wasTokenRejected && (hasEnteredToken || !isForChange);
   return passwordForm("token", submit, [
     heading(isForChange ? title : "Sign in"),
-    hasToken() && h("p.complaint", { key: "invalid" },
-      needsAdmin ? "The current token is read-only, invalid or no longer current." : "The token is invalid or no longer current."),
+    reportsRejection && h("p.complaint", { key: "invalid" }, "The token is invalid or no longer current."),
+    needsAdmin && hasToken() && h("p.complaint", { key: "read-only" }, "The current token is read-only."),
     h("p", needsSetup
       ? "No administrator password is set yet. A new server prints a setup link in its log, and so does this command. Open the link, or paste it here."
       : "Run this command on the server. Then open the URL that it prints, or paste it here."),

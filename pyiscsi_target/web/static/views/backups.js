@@ -21,7 +21,7 @@ const COLUMNS = [
   { title: "Size", style: "wider number", cell: (backup) => bytes(backup.size_bytes) },
   { title: "Written", style: "wide number", cell: (backup) => bytes(backup.written_bytes) },
   { title: "Last verified", style: "wider", cell: ({ verified }) => (verified ? dateTime(verified) : none("Never")) },
-  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" }, { first: "restore-disk" })),
+  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" }, { first: "restore-disk", titles: titlesOf(backup) })),
 ];
 
 const JOB_COLUMNS = [
@@ -54,6 +54,12 @@ export function backupsView(model) {
       "The web UI cannot choose its own directories. To run backups from it, run this command on the server.",
       lines(`pyiscsi-target settings change ${quoted(status.server.config)} --set backup_folder=DIRECTORY`)),
   ];
+}
+
+// The dialogs refer to a backup as its row does. Their previews have its path.
+function titlesOf({ time }) {
+  const backup = `the backup of ${dateTime(time)}`;
+  return { "restore-disk": `Restore from ${backup}`, "verify-backups": `Verify ${backup}`, "delete-backup": `Delete ${backup}` };
 }
 
 function sameFileSystem({ same_file_system: shared, permitted }) {

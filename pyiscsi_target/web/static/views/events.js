@@ -2,7 +2,7 @@
 
 import { h, redraw } from "../dom.js";
 import { clock, day } from "../format.js";
-import { describe, originOf } from "../parts/event_text.js";
+import { describe, originOf, withoutRestatements } from "../parts/event_text.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
 import { badge, viewTitle } from "../widgets.js";
@@ -22,7 +22,7 @@ export function eventsView({ status }) {
   // The status has only the latest events. The server keeps more.
   const first = status.events[0]?.number ?? 1;
   const stored = first > 1 ? resource("api/events", `${status.server.started} ${first}`).value?.events ?? [] : [];
-  const events = [...stored.filter(({ number }) => number < first), ...status.events]
+  const events = withoutRestatements([...stored.filter(({ number }) => number < first), ...status.events])
     .filter(({ level }) => !hidesInfo || level in LEVELS).reverse();
   const choice = (text, value) =>
     h("button", { "aria-pressed": String(hidesInfo === value), onclick: () => { hidesInfo = value; redraw(); } }, text);

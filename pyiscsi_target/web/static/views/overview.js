@@ -9,6 +9,7 @@ import { alertHeadline, drawAlerts } from "../parts/alerts.js";
 import { connectCommands, isUsable } from "../parts/connect.js";
 import { drawDemo, drawDemoTitle } from "../parts/demo.js";
 import { drawDrives } from "../parts/drives.js";
+import { withoutRestatements } from "../parts/event_text.js";
 import { drawFailovers } from "../parts/failovers.js";
 import { drawFaults } from "../parts/faults.js";
 import { graphs } from "../parts/graph.js";
@@ -55,7 +56,7 @@ export function overviewView(context) {
     !hasRecentFailover && failovers,
     drawFaults(status, request),
     h("div.columns", { key: "server" },
-      panel("Recent events", h("a", { href: href("events") }, "All events"), eventList(status.events.slice(-FEW))),
+      panel("Recent events", h("a", { href: href("events") }, "All events"), eventList(withoutRestatements(status.events).slice(-FEW))),
       serverPanel(status, now)),
   ];
 }

@@ -1,5 +1,6 @@
 """Records what happens to each backup destination, and keeps the results in the state directory."""
 
+import logging
 import os
 import time
 from collections.abc import Mapping, Sequence
@@ -7,12 +8,12 @@ from dataclasses import replace
 from functools import partial
 from threading import Lock
 
-from .....log import iso_time
+from .....log import iso_time, log_event
 from .....state.store import StateError, StateStore
 from .....util.threads import run_in_thread
 from ....control import ControlError, Json
 from ....control.requests import BackupReportRequest
-from .events import Event, Forgotten, events_in, results_after
+from .events import BackupEnded, Event, Forgotten, events_in, results_after
 from .results import (
     INTERRUPTED,
     MAX_DESTINATIONS,
@@ -24,6 +25,8 @@ from .results import (
 from .watcher import running_lock, watch_lock
 
 _MAX_CLOCK_ERROR_S = 86400.0
+
+_log = logging.getLogger(__name__)
 
 
 class LastBackups:
@@ -59,6 +62,13 @@ class LastBackups:
 
     async def answer(self, request: Json) -> Json:
         """Handle the report of a command. See `update`."""
+        folder, is_job = request["folder"], request.get("origin") == "job"
+        for event in events_in(request):
+            # A job logs its own result, and a failure also raises an alert.
+            if isinstance(event, BackupEnded) and not is_job:
+                log_event(
+                    _log, logging.INFO, "backup_ended", destination=folder, reason=event.error
+                )
         try:
             await run_in_thread(partial(self.update, request, time.time()))
         except StateError as failure:
