@@ -167,9 +167,9 @@ def warning_text(key: KeyPath, why: str) -> str:
     """Return a warning about a config key as a sentence."""
     match key:  # unmapping a disk causes these, so its user may never have seen the config
         case ("targets", target, "luns"):
-            return f"Target {target} {why}."
+            return f'Target "{target}" {why}.'
         case ("targets", target, "initiators", _, "luns"):
-            return f"An initiator's LUN map on target {target} {why}."
+            return f'The LUN map of an initiator on target "{target}" {why}.'
     # Omit list indexes from the key, so that the warning stays the same when other entries are
     # removed.
     name = spell(tuple(part for part in key if isinstance(part, str))) or "config"

@@ -109,7 +109,7 @@ async def test_unmap_quotes_no_config_key_and_marks_the_event_that_restates_it(t
     async with serving_web_api(tmp_path, disks=disks) as page:
         await page.live.log_in()
         preview = await page.preview("unmap", disk="quorum", force=True)
-        assert preview["warnings"][-1].startswith(f"Target {TARGET} has no LUN 0")
+        assert preview["warnings"][-1].startswith(f'Target "{TARGET}" has no LUN 0')
         await page.do(preview)
         _, log = await page.ask("/api/events")
     warnings = [event for event in log["events"] if event["event"] == "reload_warning"]
