@@ -26,6 +26,7 @@ from .queue_slots import RoundRobinQueue
 FLUSH_S = 0.7
 SLOW_FLUSH_S = 1.0  # a longer flush lowers the limits
 PAGE_BYTES, REGION_PAGES = 4096, 256
+_WHOLE_REGION = (1 << REGION_PAGES) - 1
 MIN_REGIONS, MIN_BYTES = 32, 8 << 20
 # A cheap SSD can slow down to 35 MB/s without warning. Two such batches then take 30 s.
 MAX_BYTES = 512 << 20
@@ -60,14 +61,14 @@ class _Batch:
     def add(self, offset_bytes: int, length_bytes: int) -> None:
         if not self.regions:
             self.began_s = monotonic()
-        page, end = offset_bytes // PAGE_BYTES, -(-(offset_bytes + length_bytes) // PAGE_BYTES)
+        page, end = offset_bytes // PAGE_BYTES, (offset_bytes + length_bytes - 1) // PAGE_BYTES + 1
         while page < end:
-            region, first = divmod(page, REGION_PAGES)
-            count = min(end - page, REGION_PAGES - first)
-            before = self.regions.get(region, 0)
-            self.regions[region] = after = before | ((1 << count) - 1) << first
-            self.size_bytes += (after ^ before).bit_count() * PAGE_BYTES
-            page += count
+            region, first = page // REGION_PAGES, page % REGION_PAGES
+            pages = ((1 << end - page) - 1) << first & _WHOLE_REGION
+            dirty = self.regions.get(region, 0)
+            self.regions[region] = dirty | pages
+            self.size_bytes += (pages & ~dirty).bit_count() * PAGE_BYTES
+            page += REGION_PAGES - first
 
     @property
     def fill(self) -> float:
@@ -171,7 +172,8 @@ class WriteBack:
         if length_bytes >= self.min_bytes:
             batch = self._batches[change]
             batch.add(offset_bytes, length_bytes)
-            if batch.fill >= 1:
+            # This is `batch.fill >= 1`, inlined for the fast path.
+            if batch.size_bytes >= batch.max_bytes or len(batch.regions) >= batch.max_regions:
                 self._update()
 
     @contextmanager

@@ -5,6 +5,8 @@ import time
 from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from pyiscsi_target.client.cdbs import read_16, synchronize_cache_10, write_16
 from pyiscsi_target.scsi import limits
@@ -330,11 +332,10 @@ async def test_only_commands_that_leave_dirty_data_wait(disk, name):
 
 @pytest.mark.parametrize("is_inline", [True, False])
 @pytest.mark.parametrize("name", [*CACHED, *NOT_CACHED])
-async def test_only_commands_that_leave_dirty_data_are_counted(
-    make_disk, monkeypatch, name, is_inline
-):
-    monkeypatch.setattr(write_back._Batch, "fill", property(lambda batch: len(batch.regions)))
+async def test_only_commands_that_leave_dirty_data_are_counted(make_disk, name, is_inline):
     disk = make_disk()
+    for batch in disk.limit._batches:
+        batch.max_regions = 1
     disk.drive.slow = () if is_inline else {"write"}
     await disk.send(*(CACHED | NOT_CACHED)[name])
     await settle()
@@ -468,3 +469,13 @@ async def test_background_flush_that_hangs_is_the_disks_oldest_request(disk):
     disk.write()
     disk.now_s = 100.0
     assert disk.lu.tasks.oldest_s() == 7.0
+
+
+@given(st.lists(st.tuples(st.integers(0, 8 * MIB_BLOCKS), st.integers(1, 3 * MIB_BLOCKS))))
+def test_batch_counts_each_dirty_page_and_region_once(writes):
+    batch, pages = write_back._Batch(), set()
+    for lba, blocks in writes:
+        batch.add(lba * 512, blocks * 512)
+        pages.update(range(lba // 8, (lba + blocks - 1) // 8 + 1))
+    assert batch.size_bytes == len(pages) * 4 * KIB
+    assert batch.regions.keys() == {page // 256 for page in pages}
