@@ -205,10 +205,10 @@ class LogicalUnit:
         return ScsiError(sense_key, asc, information=information)
 
     async def flush_in_background(self) -> None:
-        """Flush the store for the write-back limit. A failure is logged, and then raised."""
+        """Write the dirty data back, for the write-back limit. Logs and raises StorageError."""
         if self.store.is_ready:
             try:
-                await self.store.flush()
+                await self.store.write_back()
             except StorageError as error:
                 self.monitor.store_failed(error, writing=True)
                 raise

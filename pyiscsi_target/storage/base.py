@@ -390,6 +390,14 @@ class BackingStore(ABC):
         continue, and a durable write that succeeds is on the medium.
         """
 
+    async def write_back(self) -> None:
+        """Write the dirty data to the medium, so that the next `flush` is short.
+
+        Unlike `flush`, this need not commit an image's tables, which may take another sync. If it
+        fails to write data, the next `flush` fails too. Raises StorageError.
+        """
+        await self.flush()
+
     async def settle(self) -> None:
         """Flush a quiesced disk so that its file alone has all data, and stops changing.
 

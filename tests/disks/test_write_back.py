@@ -49,15 +49,15 @@ async def scatter(node, regions):
 async def held_background_flush(live):
     """Delay the data disk's first flush until the end of the block, or until the event is set."""
     store, released = live.app.running.units["data"].store, asyncio.Event()
-    flush = store.flush
+    write_back = store.write_back
 
     async def held_flush():
-        del store.flush
+        del store.write_back
         await released.wait()
         assert store.locked_fd is not None, "the store was closed during its flush"
-        await flush()
+        await write_back()
 
-    store.flush = held_flush
+    store.write_back = held_flush
     try:
         yield released
     finally:
@@ -113,17 +113,22 @@ async def test_durable_and_failed_writes_are_not_counted(tmp_path, monkeypatch):
         assert unit.tasks.oldest_s() is None
 
 
-async def test_next_flush_of_the_node_reports_a_failed_background_flush(tmp_path, monkeypatch):
+@pytest.mark.parametrize("path", ["data.img", "data.vhdx"])
+async def test_next_flush_of_the_node_reports_a_failed_background_flush(
+    tmp_path, monkeypatch, path
+):
     errors = [OSError(errno.EIO, "Input/output error")]
 
     def fail_once(file):
         if errors:
             raise errors.pop()
 
-    async with lab(tmp_path, {"path": "data.img"}) as (live, node):
+    async with lab(tmp_path, {"path": path}) as (live, node):
+        live.app._disks.by_name["data"].tracker.take_unmerged()  # wraps the store in a filter
+        await scatter(node, range(MIN_REGIONS - 1))
         monkeypatch.setattr(Syncs, "_submit", lambda *_: False)
         monkeypatch.setattr(BlockingFile, "sync", fail_once)
-        await scatter(node, range(MIN_REGIONS))
+        await scatter(node, [MIN_REGIONS - 1])
         await live.until(lambda: bool(live.events("disk_error")))
         with pytest.raises(CommandFailed, match="MEDIUM ERROR"):
             await node.flush(DATA)

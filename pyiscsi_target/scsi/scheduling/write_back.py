@@ -223,7 +223,7 @@ class WriteBack:
 
     async def _flush_in_background(self) -> None:
         try:
-            # After an error, the initiator's next flush fails too (see `BackingStore.flush`).
+            # After an error, the initiator's next flush fails too (`BackingStore.write_back`).
             if self._flush is not None:
                 with suppress(StorageError), self.flushing():
                     await self._flush()
