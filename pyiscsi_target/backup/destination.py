@@ -16,6 +16,7 @@ from pathlib import Path
 
 from ..disks.identity.document import DOCUMENT, Records, records_in, seeds_in
 from ..state.state_file import StateError, decode
+from ..storage.base import StorageError
 from ..storage.dirty_bitmap import BLOCK_BYTES
 from ..storage.file.allocation import space_used
 from ..storage.file.errors import open_error
@@ -370,10 +371,20 @@ def locked(directory: Path) -> Iterator[None]:
                 if not lock_with_retries(file.fileno()):
                     raise _in_use(directory)
             for leftover in (UNFINISHED, REMOVED):
-                remove_tree(directory / leftover)
+                _remove_leftover(directory / leftover)
             yield
     except OSError as error:
         raise open_error(error, str(error.filename or directory)) from error
+
+
+def _remove_leftover(leftover: Path) -> None:
+    """Delete what remains of a backup. Raises StorageError and OSError."""
+    try:
+        remove_tree(leftover)
+    except PermissionError as error:
+        failure = open_error(error, str(leftover))  # the error names only a file in the directory
+        advice = "no backup needs this directory, so delete it as an administrator"
+        raise StorageError(failure.fault, failure.diagnosis, advice=advice) from error
 
 
 @contextmanager

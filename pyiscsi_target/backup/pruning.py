@@ -12,8 +12,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from threading import Thread
+from typing import NamedTuple
 
 from ..config.model import Config
+from ..disks.identity.document import load_records
+from ..state.store import StateError, StateReader
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.allocation import space_used
 from ..storage.file.locks import open_locked
@@ -105,21 +108,41 @@ def interrupted_removals(destination: Path) -> list[Path]:
     return [path for path in directories_in(destination) if os.path.exists(path / REMOVING)]
 
 
-def configured_files(config: Config, base_dir: Path, inform: Inform) -> dict[Path, str]:
-    """Return the images and parents that the disks of a config use, with the disk's name.
+class User(NamedTuple):
+    """A disk that needs a file."""
+
+    disk: str
+    is_detached: bool
+
+    def __str__(self) -> str:
+        if self.is_detached:
+            return f'the image of the detached disk "{self.disk}"'
+        return f'disk "{self.disk}" of the config'
+
+
+def configured_files(config: Config, base_dir: Path, inform: Inform) -> dict[Path, User]:
+    """Return the images and parents of a config's disks, and the parents of its detached images.
 
     The disks in a directory that does not respond are skipped with a warning.
     """
-    files: dict[Path, str] = {}
+    files: dict[Path, User] = {}
 
     def add(name: str, image: Path) -> None:
         # An attached child has no `differencing_of`, and a stopped server locks no parent.
-        paths = [image, config.disks[name].differencing_of, *parents_of(image)]
-        files.update({Path(os.path.realpath(path)): name for path in paths if path is not None})
+        paths: list[Path | None] = [*parents_of(image)]
+        if name in config.disks:
+            paths += image, config.disks[name].differencing_of
+        user = User(name, is_detached=name not in config.disks)
+        files.update({Path(os.path.realpath(path)): user for path in paths if path is not None})
 
+    images: dict[str, Path | None] = {}
+    with suppress(StateError):
+        for name, record in load_records(StateReader(config.server.state_dir)).items():
+            if name not in config.disks and record.last_image.path:
+                images[name] = Path(record.last_image.path)
+    images |= {name: image_path(disk.path, base_dir) for name, disk in config.disks.items()}
     hung: set[Path] = set()
-    for name, disk in config.disks.items():
-        image = image_path(disk.path, base_dir)
+    for name, image in images.items():
         if image is None or image.parent in hung:
             continue
         thread = Thread(target=add, args=(name, image), daemon=True)
@@ -142,7 +165,7 @@ class Pruner:
     def __init__(
         self,
         backups: list[Backup],
-        configured: Mapping[Path, str],
+        configured: Mapping[Path, User],
         inform: Inform,
         reserves: Reserves,
     ) -> None:
@@ -166,9 +189,9 @@ class Pruner:
         Raises StillNeeded if the backup is in use, or if a merge would not be safe.
         """
         real = Path(os.path.realpath(path))
-        for file, disk in self._configured.items():
+        for file, user in self._configured.items():
             if file.is_relative_to(real):
-                raise StillNeeded(f'disk "{disk}" of the config uses {file}')
+                raise StillNeeded(f"{user} uses {file}")
         if why := Backup.load(path).why_denied():
             raise StillNeeded(f"it cannot be read: {why}")
         others = [other for other in other_directories(path) if other not in gone]

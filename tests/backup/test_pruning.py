@@ -1,6 +1,7 @@
 """`--keep` and `backups delete` never remove anything that is needed."""
 
 import copy
+import errno
 import itertools
 import os
 import shutil
@@ -80,6 +81,30 @@ def test_backup_with_the_parent_of_an_attached_child_is_kept(lab):
     assert 'disk "child"' in run("backups", "delete", lab.config, backup, status=1)
     assert 'disk "child"' in lab.back_up("--keep", 1, "--disk", "a")
     assert backup.exists()
+
+
+def test_backup_with_the_parent_of_a_detached_child_is_kept_while_the_child_exists(lab):
+    lab.back_up("--format", "vhdx", "--disk", "a")
+    (backup,) = lab.backups()
+    child, without_child = lab.directory / "child.vhdx", lab.config.read_text()
+    parent = backup / "config.disks" / "a.vhdx"
+    table = f'[disks.child]\npath = "child.vhdx"\ndifferencing_of = "{parent}"\n'
+    lab.config.write_text(f"{without_child}\n{table}")
+    done("create", child, "--parent", parent, "--parent-folder", lab.destination)
+    run("backup", lab.config, lab.directory / "other", "--disk", "child")  # records its image
+    lab.config.write_text(without_child)
+    assert 'detached disk "child"' in run("backups", "delete", lab.config, backup, status=1)
+    child.unlink()
+    run("backups", "delete", lab.config, backup)
+
+
+def test_leftover_that_cannot_be_deleted_is_named(lab, monkeypatch):
+    def deny(directory):
+        raise PermissionError(errno.EACCES, "Permission denied", "x")
+
+    monkeypatch.setattr("pyiscsi_target.backup.destination.remove_tree", deny)
+    output = run("backup", lab.config, lab.destination, status=1)
+    assert f"{lab.destination / '.unfinished'}: Permission denied" in output
 
 
 def test_pruning_does_not_wait_for_a_disk_whose_drive_hangs(lab, monkeypatch):

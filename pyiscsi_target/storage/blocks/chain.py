@@ -129,7 +129,8 @@ class Chain:
         message = (
             f"its parent {parent} is in a directory where parents are not allowed; if"
             f" the image may read it, add {folder!r} to parent_folders in the [server] section of"
-            f" the config, or pass this to a disk command: --parent-folder {shell.quote(folder)}"
+            " the config, or pass this to a command for image files:"
+            f" --parent-folder {shell.quote(folder)}"
         )
         return ForbiddenParent(message, self.path, parent)
 

@@ -436,8 +436,8 @@ def _why_not_parent(
     elif not accepts and not metadata.fits_parent(own_guid, parent.data_write_guid):
         linkages = " or ".join(map(str, metadata.parent_linkages))
         problem = (
-            f"was changed since, or is another file: its DataWriteGuid is {parent.data_write_guid},"
-            f" not {linkages}"
+            f"was changed since, or is another file: the DataWriteGuid of {parent.file.name} is"
+            f" {parent.data_write_guid}, not {linkages}"
         )
         advice = how_to_accept(name)
     elif parent.metadata.logical_sector_bytes != metadata.logical_sector_bytes:
