@@ -124,6 +124,8 @@ def test_resize_and_snapshot_commands_work_with_and_without_a_server(tmp_path, r
     ):
         result = run(*command)
         expected = [output.format(name) for name in disks] if "{}" in output else [output]
+        if command[0] == "restore":
+            expected.append('Disk "data" has shrunk from 9 MiB to 8 MiB.\n')
         assert (result.exit_code, result.stdout) == (0, "".join(expected)), result.output
     assert [size_bytes(image) for image in images] == [8 * MIB, 10 * MIB]
     assert load_config(tmp_path / "config.toml").disks["data"].size_bytes == 10 * MIB
