@@ -127,6 +127,8 @@ async def test_failover_and_restore_fit_on_a_projector(tmp_path, browser):
             await press(page, "Restore")
             reason = page.get_by_role("dialog").locator("h2 + * > .complaint")
             await expect(reason).to_be_in_viewport(ratio=1)
+            await page.set_viewport_size({"width": 853, "height": 240})  # the preview must scroll
+            await expect(page.get_by_label("Restore anyway")).to_be_in_viewport(ratio=1)
             for reasons in (0, 1):
                 await page.get_by_label("Restore anyway").press("Space")
                 await expect(reason).to_have_count(reasons)

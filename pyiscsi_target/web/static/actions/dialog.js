@@ -441,10 +441,10 @@ const STEPS = {
         isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
         form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
         firstFew("div.notes", warnings.map((text) => h("p", withCode(shorten(sentence(text))))))),
-      form.can_force && (harmful.length > 0 || isPreviewForced) && h("label.check", { key: "force" },
-        h("input", { type: "checkbox", checked: isPreviewForced, "aria-disabled": isBusy && "true", onclick: ignoreIfBusy, onchange: force }),
-        isRestore(form) ? "Restore anyway" : "Continue anyway"),
       buttons(
+        form.can_force && (harmful.length > 0 || isPreviewForced) && h("label.check", { key: "force" },
+          h("input", { type: "checkbox", checked: isPreviewForced, "aria-disabled": isBusy && "true", onclick: ignoreIfBusy, onchange: force }),
+          isRestore(form) ? "Restore anyway" : "Continue anyway"),
         h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
         fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, fields[0].onRequest ? "Options" : "Back"),
         cancel()),
