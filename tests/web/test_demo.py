@@ -75,7 +75,11 @@ async def test_presenter_runs_the_demo_by_keyboard_on_a_projector(tmp_path, brow
                 await expect(page.locator(".told")).to_be_in_viewport(ratio=1)
             await expect(disconnect).to_be_focused()
             await press_key("Finish")
-            await expect(page.locator(".outcome p")).to_contain_text(["defended", "unchanged"])
+            await expect(page.get_by_text("Finishing as soon as")).to_be_visible()
+            await expect(page.locator(".outcome p")).to_have_text([re.compile("defended")])
+            await expect(page.locator(".told")).to_contain_text("unchanged")
+            await expect(page.locator(".player .state")).to_have_text(["stopped", "stopped"])
+            await expect(page.locator(".stage")).not_to_contain_text("record")
             await expect(page.locator(".outcome")).to_be_in_viewport(ratio=1)
             await expect(page.get_by_role("button", name="Run again")).to_be_focused()
             assert await accessibility_violations(page) == []

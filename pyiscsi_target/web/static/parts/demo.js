@@ -18,9 +18,14 @@ export function followSeed({ demo }, change) {
   wanted = null;
 }
 
-export function drawDemoTitle({ seed, is_controlled: isControlled, outcome }) {
-  const mode = isControlled && !outcome ? "Nothing fails until you press a button." : `Seed ${seed}: this URL repeats the same run.`;
-  return viewTitle("Failover demo", { subtitle: `Two simulated nodes share a disk over real iSCSI sessions. ${mode}` });
+export function drawDemoTitle(demo) {
+  return viewTitle("Failover demo", { subtitle: `Two simulated nodes share a disk over real iSCSI sessions. ${modeOf(demo)}` });
+}
+
+function modeOf({ seed, is_controlled: isControlled, actions, outcome }) {
+  const isFinishing = actions.some(({ action, enabled }) => action === "finish" && !enabled);
+  if (isFinishing) return "Finishing as soon as the cluster has recovered…";
+  return isControlled && !outcome ? "Nothing fails until you press a button." : `Seed ${seed}: this URL repeats the same run.`;
 }
 
 export function drawDemo({ demo }, change) {
@@ -31,9 +36,7 @@ export function drawDemo({ demo }, change) {
     h("div.stage", node(left, demo), links(demo), node(right, demo)),
     buttons(demo, change),
     h("div.telling",
-      h("div",
-        sentence(story.at(-1)),
-        demo.outcome && h("div.outcome", demo.outcome.map((line) => h("p", withWholeQuantities(line))))),
+      h("div", demo.outcome ? summary(demo.outcome) : sentence(story.at(-1))),
       h("ol.story", { tabindex: 0, "aria-label": "Demo events, newest first" },
         story.map((step, number) => h("li", { class: `event-${step.type}`, key: number },
           h("span.after", `${step.at_s.toFixed(1)} s`), h("b", step.node), h("span", withWholeQuantities(step.text)))).reverse())));
@@ -59,6 +62,14 @@ function sentence(step) {
   return h("p", { class: `told event-${step.type}`, role: "status" }, h("b", `Node ${step.node} `), withWholeQuantities(step.text));
 }
 
+// The last line of an outcome is its verdict, which comes first because the rest can be longer than the screen.
+function summary(outcome) {
+  return [
+    h("p.told", { role: "status" }, withWholeQuantities(outcome.at(-1))),
+    h("div.outcome", outcome.slice(0, -1).map((line) => h("p", withWholeQuantities(line)))),
+  ];
+}
+
 // Whether a node has lost power, as opposed to not having started yet.
 function isOff({ has_power: hasPower, state }) {
   return !hasPower && state !== "off";
@@ -68,13 +79,13 @@ function styleOf(node, owner) {
   return isOff(node) ? "off" : node.name === owner ? "owner" : "";
 }
 
-function node(one, { owner }) {
+function node(one, { owner, outcome }) {
   const { name, state, registered, last_record: record } = one;
   return h("div", { class: `player ${styleOf(one, owner)}` },
     h("h2", `Node ${name}`),
-    h("p.state", state),
+    h("p.state", outcome ? "stopped" : state),
     h("p.soft", registered ? "registered" : "not registered"),
-    h("p.soft", record === null ? "no record yet" : `record ${record}`));
+    !outcome && h("p.soft", record === null ? "no record yet" : `record ${record}`));
 }
 
 // Draw what connects the nodes: the network that carries their heartbeats, and the disk.
