@@ -25,7 +25,8 @@ async def test_names_and_changes_come_from_the_server(tmp_path, browser):
     with serving(setup, tmp_path) as server:
         url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
         connected = Session.connect(Portal(*server.address), TARGET, Initiator(EUI))
-        async with connected as session, open_page(browser, url) as page:
+        second = Session.connect(Portal(*server.address), TARGET, Initiator(EUI))
+        async with connected as session, second, open_page(browser, url) as page:
             await session.ready(1)
             await go_to(page, "Targets", "SQL cluster")
             await go_to(page, "Initiators")
@@ -36,6 +37,7 @@ async def test_names_and_changes_come_from_the_server(tmp_path, browser):
             await page.get_by_role("button", name="Detach").click()
             dialog = page.get_by_role("dialog")
             await expect(dialog.locator(".changes")).to_contain_text('"logs" will be unmapped')
+            await expect(dialog.get_by_text("gets a new LUN map")).to_have_count(1)
             await expect(dialog.locator(".complaint")).to_contain_text(EUI)
             await expect(dialog.locator(".complaint")).not_to_contain_text("--force")
             await dialog.get_by_label("Continue anyway").check()

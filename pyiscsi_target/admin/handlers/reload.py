@@ -152,7 +152,10 @@ async def _report(
     clauses = decision.file_warnings if applied else decision.file_warnings + decision.file_errors
     warnings = [f"{clause[0].upper()}{clause[1:]}." for clause in clauses]
     warnings += failure_warnings(decision.disk_plan, applied=applied)
-    for finding in decision.advisory:
+    advisory = decision.advisory
+    if applied:
+        advisory = [replace(found, text=found.applied_text or found.text) for found in advisory]
+    for finding in advisory:
         if not any(text in finding.text for text in (*result.errors, *clauses)):
             warnings.append(finding.text)
     return _response(
@@ -162,7 +165,7 @@ async def _report(
         harmful=await _locate(harmful, decision.config, file),
         reasons=reasons,
         warnings=warnings,
-        requested={finding.text for finding in decision.advisory if finding.is_requested},
+        requested={finding.text for finding in advisory if finding.is_requested},
         errors=result.errors,
         applied=applied,
         logs=not request.dry_run,

@@ -163,7 +163,9 @@ class _Rehearsal:
         for lun, disk in host.luns.items():
             if luns.get(lun) != disk:
                 text = f'will no longer have disk "{disk}" as LUN {lun}'
-                yield _finding(host, peer, text, is_requested=disk not in mapped)
+                finding = _finding(host, peer, text, is_requested=disk not in mapped)
+                applied_text = _sentence(host, peer, f'no longer has disk "{disk}" as LUN {lun}')
+                yield replace(finding, applied_text=applied_text)
 
     def _discovery(self, host: ConnectedHost, peer: Peer) -> Iterator[Finding]:
         own = Endpoint(peer.local_address.partition("%")[0], peer.local_endpoint.port)
@@ -177,6 +179,8 @@ class _Rehearsal:
 
 
 def _finding(host: ConnectedHost, peer: Peer, text: str, *, is_requested: bool = False) -> Finding:
-    who = f"{host.login.initiator_name} at {peer.address}"
-    sentence = f"On target {host.target}, {who} {text}."
-    return Finding(("targets", host.target), sentence, is_requested=is_requested)
+    return Finding(("targets", host.target), _sentence(host, peer, text), is_requested=is_requested)
+
+
+def _sentence(host: ConnectedHost, peer: Peer, text: str) -> str:
+    return f"On target {host.target}, {host.login.initiator_name} at {peer.address} {text}."

@@ -116,6 +116,15 @@ async def test_unmap_quotes_no_config_key_and_marks_the_event_that_restates_it(t
     assert [event.get("is_requested") for event in warnings] == [True, None]
 
 
+async def test_unmap_reports_the_lost_lun_in_the_tense_of_each_step(tmp_path):
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        await page.live.log_in()
+        preview = await page.preview("unmap", disk="data", force=True)
+        result = await page.do(preview)
+    assert 'will no longer have disk "data"' in " ".join(preview["warnings"])
+    assert 'no longer has disk "data"' in " ".join(result["warnings"])
+
+
 async def test_only_an_unknown_token_is_reported_as_invalid(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         for token, is_invalid in (("of-the-demo", True), (TOKEN, False), ("", False)):

@@ -39,7 +39,8 @@ function headlinesOfDisks(changes) {
 // The defaults are for a server that has not been restarted since it was upgraded.
 function drawChange({ action, what, details, sessions, description = [`${what} will be ${action}`, ...details] }) {
   const [headline, ...rest] = description;
-  return h("li", drawHeadline(headline), rest.map(drawDetail), sessions.map(drawSession));
+  const distinct = new Set(sessions); // a host may have several sessions
+  return h("li", drawHeadline(headline), rest.map(drawDetail), [...distinct].map(drawSession));
 }
 
 function drawHeadline(text) {
