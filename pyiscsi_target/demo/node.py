@@ -89,10 +89,13 @@ class Node:
         """Remove the records, registrations and reservation of an earlier run.
 
         The records are erased before the reservation is cleared, because the server would otherwise
-        report the new run as a failover.
+        report the new run as a failover. The peer unregisters itself, because the server logs a
+        warning if one node removes the registration of another.
         """
         await self._disk.register_and_ignore(self.key)
         await self._log.erase(self.session)
+        await self.other._disk.register_and_ignore(0)
+        await self.session.ready(self._scene.lun)  # clears the unit attention of a release
         await self._disk.clear(self.key)
 
     async def register(self, line: story.Line = story.REGISTERS) -> None:

@@ -110,10 +110,10 @@ class Simulation:
     async def _begin(self) -> None:
         a, b = self.nodes.values()
         await a.log_in()
+        await b.log_in()
         await a.clear_disk()
         expect(not await a.keys(), "a node is still registered after CLEAR")
         a.emit(story.LOGS_IN)
-        await b.log_in()
         b.emit(story.LOGS_IN)
         for node in (a, b):
             await node.register()

@@ -309,6 +309,7 @@ class TestLongRuns:
         for number in range(2, RING_BLOCKS + 2):
             scenario.put(shared_log.block_of(number), Record(number, "B").encode(BLOCK))
         await scenario.a.log_in()
+        await scenario.b.log_in()
         await scenario.a.clear_disk()
         assert not any(await scenario.a.session.read(0, 1, RING_BLOCKS))
 

@@ -105,6 +105,22 @@ async def test_presenter_takes_control_before_the_run_starts_and_finishes_it(ser
     running.cancel()
 
 
+@pytest.mark.parametrize("failovers", [0, pytest.param(1, marks=pytest.mark.slow)])
+async def test_running_again_is_no_preemption_and_no_failover(server, failovers):
+    stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
+    if not failovers:
+        await page.press("finish")
+    running = asyncio.create_task(stage.run())
+    await page.until(lambda demo: demo["outcome"])
+    for action in ("again", "finish"):
+        await page.press(action)
+    await page.until(lambda demo: demo["outcome"])
+    status = server.app.status.report()
+    running.cancel()
+    removals = [event for event in status["events"] if event.get("removed")]
+    assert (len(removals), len(status["failovers"]), stage.failures) == (failovers, failovers, [])
+
+
 async def test_a_disk_that_fails_is_reported(server, monkeypatch):
     async def do_nothing(self, *_, **__):
         """Do nothing, with status GOOD."""

@@ -46,3 +46,4 @@ async def test_names_and_changes_come_from_the_server(tmp_path, browser):
 
             await go_to(page, "Events")
             await expect(page.locator("main")).to_contain_text('"logs" was unmapped from LUN 1')
+            await expect(page.locator("main")).to_contain_text('Disk "logs" was detached')

@@ -164,6 +164,9 @@ class Change:
         """Return a headline, followed by a sentence for each detail."""
         subject = self.subject if isinstance(self.subject, str) else self.subject.describe('"')
         effect, details = f"{be} {self.action}", self.details
+        is_disk = isinstance(self.subject, Subject) and self.subject.kind == "disk"
+        if is_disk and self.action == "removed":  # its image is kept
+            effect = f"{be} detached"
         if details and isinstance(details[0], Predicate):
             effect, details = details[0], details[1:]
         lines = [f"{subject[0].upper()}{subject[1:]} {effect}"]
