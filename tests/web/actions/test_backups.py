@@ -306,3 +306,12 @@ async def test_deleting_the_only_copies_warns_once_of_all_disks(page):
     (warning,) = preview["warnings"]
     assert 'only good copy of disks "data", "logs"' in warning
     assert str(page.folder) not in warning
+
+
+async def test_new_name_for_an_original_that_still_exists_is_rejected_with_the_reason(page):
+    await back_up(page)
+    request = {"action": "restore-disk", "folder": str(page.folder), "disk": "data"}
+    _, error = await page.ask(body={**request, "name": "data2"})
+    (field,) = error["fields"]
+    assert field["name"] == "name"
+    assert field["message"].startswith("cannot be used, because the original disk still exists")

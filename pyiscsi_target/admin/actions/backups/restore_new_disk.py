@@ -119,7 +119,11 @@ def _add_original(new: Additions, name: str) -> Outcome:
     if identity and (owner := owner_of(identity, disk, config.disks, state)):
         remedy = context.wording(cli="use --as-copy", web="restore a copy")
         message = f"already has the WWN of this backup; overwrite that disk, or {remedy}"
-        raise config_error(context.file, ("disks", owner), message, ErrorKind.EXISTS)
+        error = config_error(context.file, ("disks", owner), message, ErrorKind.EXISTS)
+        if owner != image.disk:
+            raise error.about("disk", f'"{owner}" {message}')
+        reason = f'cannot be used, because the original disk still exists as "{owner}"'
+        raise error.about("name", f"{reason}; leave it empty to overwrite that disk, or {remedy}")
     seeds = seeds_of(state)
     for former in recorded_images(state.directory):
         if identity and seeds.get(former.name) == identity["seed"]:
