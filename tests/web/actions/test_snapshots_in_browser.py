@@ -42,7 +42,12 @@ async def test_snapshots_are_described_scheduled_and_deleted(tmp_path, browser):
         url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
         async with open_page(browser, url) as page:
             await go_to(page, "Disks")
-            await act(page, "Snapshot all disks", {"Description": "Before <b>the patch"})
+            await press(page, "Snapshot all disks")
+            name = page.get_by_role("dialog").get_by_label("Name")
+            await expect(name).to_be_focused()
+            await page.keyboard.type("before")
+            assert await name.input_value() == "before"  # it has replaced the suggested name
+            await complete(page, {"Description": "Before <b>the patch"})
             await expect(page.get_by_text("Before <b>the patch", exact=True)).to_be_visible()
             await act(page, "Edit", {"Description": "Patched"})
             await expect(row_of(page, "Patched")).to_be_visible()

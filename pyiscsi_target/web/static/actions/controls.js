@@ -5,7 +5,7 @@ import { sentence } from "../format.js";
 import { drawQuantity } from "./quantity.js";
 
 const OPEN_FIELDS = 6; // groups start collapsed once a form shows this many fields
-const INPUT_ATTRIBUTES = ["type", "class", "placeholder", "required", "pattern", "min", "max", "autocomplete"];
+const INPUT_ATTRIBUTES = ["type", "class", "placeholder", "required", "pattern", "min", "max", "autocomplete", "onfocus"];
 
 // Draw a dialog's fields in their groups. A group is open if any of its fields `isEdited`.
 export function drawFields(fields) {

@@ -108,6 +108,7 @@ const CHOICES = {
 
   "new snapshot": () => ({
     value: `${day(Date.now())}-${clock(Date.now()).replaceAll(":", "")}`,
+    onfocus: ({ target }) => target.select(), // so that typing replaces the suggestion
     pattern: "[A-Za-z0-9][A-Za-z0-9._\\-]{0,63}",
     hint: "Up to 64 letters, digits, dots, hyphens and underscores.",
   }),
