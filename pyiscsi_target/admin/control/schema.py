@@ -496,7 +496,7 @@ class StatusReport(TypedDict):
     rejected_pdus: list[RejectedPduReport]
     """up to 64 since the server started, newest last"""
     last_backup: str | None
-    """when the last successful backup to any destination ended"""
+    """when the last successful backup ended, except to a destination that has been emptied"""
     backup_jobs: list[BackupJobReport]
     snapshot_jobs: list[SnapshotJobReport]
     notifications: list[NotificationReport]

@@ -144,3 +144,7 @@ async def test_overview_shows_the_last_backup_and_accepts_a_changed_drive(lab, b
         await expect(tile).to_contain_text(" ago")
         await act(page, "Accept")
         await expect(page.get_by_role("region", name="Alerts")).to_have_count(0)
+        await tile.click()
+        await act(page, "Delete")
+        await go_to(page, "Overview")
+        await expect(tile).to_contain_text("None")

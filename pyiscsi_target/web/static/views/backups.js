@@ -94,7 +94,7 @@ function destination(report, { backup_folder: backupFolder, permitted, found }, 
       ["Format", { raw: "Raw images", vhdx: "VHDX images" }[one.format]]),
     [one.error, one.unavailable].filter(Boolean).map((text) => h("p.problem", sentence(withoutCommands(text, model.status.summary.flatMap(({ actions }) => actions ?? []))))),
     one.kept.map((kept) => whyKept(kept, folder, permitted.includes(folder))),
-    table(`backups ${folder}`, COLUMNS, backups, { empty: one.unavailable ? null : "This directory has no backups yet.", pageRows: 10 }));
+    table(`backups ${folder}`, COLUMNS, backups, { empty: one.unavailable ? null : "This directory has no backups.", pageRows: 10 }));
 }
 
 function whyKept({ disk, removed, reason, remedy }, folder, isPermitted) {

@@ -110,6 +110,16 @@ def test_last_success_ignores_failures_and_times_from_a_wrong_clock(store):
     assert backups.last_success() == "1970-01-02T00:00:00.000Z"
 
 
+def test_last_success_ignores_a_destination_whose_backups_were_all_deleted(store):
+    backups = LastBackups(store)
+    backups.update({"folder": "/srv/a", "id": "a", "error": None}, DAY_S)
+    backups.update({"folder": "/srv/b", "id": "b", "error": None}, 2 * DAY_S)
+    backups.update({"folder": "/srv/b", "id": None}, 3 * DAY_S)
+    assert backups.last_success() == "1970-01-02T00:00:00.000Z"
+    backups.update({"folder": "/srv/b", "id": "c", "error": None}, 4 * DAY_S)
+    assert backups.last_success() == "1970-01-05T00:00:00.000Z"
+
+
 def test_incomplete_backup_counts_as_written_but_a_failed_one_does_not(store):
     backups = LastBackups(store)
     backups.update(

@@ -46,6 +46,11 @@ class Results:
         """Whether the last backup went to an unexpected drive, or to an emptied directory."""
         return self.id is not None and not self.expects(self.id)
 
+    @property
+    def was_emptied(self) -> bool:
+        """Whether `backups delete` has deleted the destination's last remaining backup."""
+        return self.id is None and bool(self.expected_ids)
+
     def expects(self, id: str) -> bool:
         """Return whether backups are expected to go to the drive with this destination ID."""
         # Older versions stored no `expected_ids`, so their `id` is the expected one.
@@ -149,9 +154,8 @@ def absent_destinations(results: Mapping[Path, Results], backups: Sequence[Backu
     """
     absent: Absent = {}
     for folder, known in results.items():
-        was_emptied = known.id is None and bool(known.expected_ids)  # by `backups delete`
         last_s = known.written_s or next(reversed(known.times_s), None)
-        if last_s is None or was_emptied:
+        if last_s is None or known.was_emptied:
             continue
         if not any(_is_on_last_drive(backup, folder, known, last_s) for backup in backups):
             absent[folder] = last_s

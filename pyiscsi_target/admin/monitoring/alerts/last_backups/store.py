@@ -51,13 +51,14 @@ class LastBackups:
         return self._results
 
     def last_success(self) -> str | None:
-        """Return when the last successful backup to any destination ended."""
+        """Return when the last successful backup ended, ignoring emptied destinations."""
         # Ignore times far in the future, which come from a wrong clock and would hide the real
         # ones.
         limit_s = time.time() + _MAX_CLOCK_ERROR_S
         times_s = []
         for known in self._results.values():
-            times_s += [end_s for end_s in known.times_s if end_s < limit_s]
+            if not known.was_emptied:
+                times_s += [end_s for end_s in known.times_s if end_s < limit_s]
         return iso_time(max(times_s)) if times_s else None
 
     async def answer(self, request: Json) -> Json:
