@@ -129,7 +129,7 @@ class Chain:
         message = (
             f"its parent {parent} is in a directory where parents are not allowed; if"
             f" the image may read it, add {folder!r} to parent_folders in the [server] section of"
-            " the config, or pass this to a command for image files:"
+            " the config, or pass this to a disk command for image files, such as `disk info`:"
             f" --parent-folder {shell.quote(folder)}"
         )
         return ForbiddenParent(message, self.path, parent)

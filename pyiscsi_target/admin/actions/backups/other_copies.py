@@ -67,9 +67,9 @@ def _expiry_warnings(
         if job.keep is None or destinations.get(name) != os.path.realpath(folder):
             continue
         if any(backup.path == used.path for backup in expired(neighbors, job.keep, coming)):
-            command = command_line("schedule", "change", str(context.file), name, "--keep", "all")
             advice = context.wording(
-                cli=f"keep all backups for now, and go back to --keep {job.keep} later: {command}",
+                cli=f"keep all backups for now, and go back to --keep {job.keep} later: "
+                + command_line("schedule", "change", str(context.file), name, "--keep", "all"),
                 web='edit the job, and set "Backups to keep" to "all" until you have finished.',
             )
             yield (
