@@ -115,7 +115,11 @@ async def test_waiting_restore_holds_no_lock_and_repeats_its_checks(lab):
 @pytest.mark.slow
 @pytest.mark.parametrize("sign_of_life", ["response", "login"])
 async def test_wait_ends_with_a_refusal_if_a_host_is_running(lab, sign_of_life):
-    async with lab.serving():
+    # The wait notices that the silence has become shorter. After a short silence, a late poll would
+    # find a longer one, although the host has sent something.
+    async with lab.serving(ping_interval_s=3000):
+        (connection,) = lab.live.app.connections.open
+        connection.received_at_s -= 2970
         restore = await lab.waiting_restore()
         if sign_of_life == "response":
             await lab.node.receive_one()
