@@ -120,39 +120,56 @@ class User(NamedTuple):
         return f'disk "{self.disk}" of the config'
 
 
-def configured_files(config: Config, base_dir: Path, inform: Inform) -> dict[Path, User]:
+class ConfiguredFiles(NamedTuple):
+    """The files that the disks of a config need, and that pruning must therefore keep."""
+
+    users: dict[Path, User]
+    responsive_disks: set[str]
+    """The disks of the config that have an image file, except those with a file that hangs."""
+
+
+def configured_files(config: Config, base_dir: Path, inform: Inform) -> ConfiguredFiles:
     """Return the images and parents of a config's disks, and the parents of its detached images.
 
-    The disks in a directory that does not respond are skipped with a warning.
+    The images in a directory that does not respond are skipped with a warning.
     """
     files: dict[Path, User] = {}
 
-    def add(name: str, image: Path) -> None:
+    def add(image: Path, user: User) -> None:
+        if not user.is_detached:
+            files[Path(os.path.realpath(image))] = user
         # An attached child has no `differencing_of`, and a stopped server locks no parent.
-        paths: list[Path | None] = [*parents_of(image)]
-        if name in config.disks:
-            paths += image, config.disks[name].differencing_of
-        user = User(name, is_detached=name not in config.disks)
-        files.update({Path(os.path.realpath(path)): user for path in paths if path is not None})
+        for parent in parents_of(image):
+            files[Path(os.path.realpath(parent))] = user
 
-    images: dict[str, Path | None] = {}
-    with suppress(StateError):
-        for name, record in load_records(StateReader(config.server.state_dir)).items():
-            if name not in config.disks and record.last_image.path:
-                images[name] = Path(record.last_image.path)
-    images |= {name: image_path(disk.path, base_dir) for name, disk in config.disks.items()}
+    images = [*_known_images(config, base_dir)]
     hung: set[Path] = set()
-    for name, image in images.items():
-        if image is None or image.parent in hung:
+    for image, user in images:
+        if image.parent in hung:
             continue
-        thread = Thread(target=add, args=(name, image), daemon=True)
+        thread = Thread(target=add, args=(image, user), daemon=True)
         thread.start()
         thread.join(_DISK_RESPONSE_S)
         if thread.is_alive():
             hung.add(image.parent)
             text = "is not responding, so it is unknown whether its disks depend on a backup"
             inform(logging.WARNING, f"{image.parent} {text}.")
-    return files.copy()  # a thread that was stuck may still add to the dict
+    disks = {user.disk for _, user in images if not user.is_detached}
+    hung_disks = {user.disk for image, user in images if image.parent in hung}
+    # Copy the dict, because a thread that was stuck may still add to it.
+    return ConfiguredFiles(files.copy(), disks - hung_disks)
+
+
+def _known_images(config: Config, base_dir: Path) -> Iterator[tuple[Path, User]]:
+    """Yield the detached images and the images that the config specifies, without opening them."""
+    with suppress(StateError):
+        for name, record in load_records(StateReader(config.server.state_dir)).items():
+            if name not in config.disks and record.last_image.path:
+                yield Path(record.last_image.path), User(name, is_detached=True)
+    for name, disk in config.disks.items():
+        for image in (image_path(disk.path, base_dir), disk.differencing_of):
+            if image is not None:
+                yield image, User(name, is_detached=False)
 
 
 class Pruner:

@@ -119,6 +119,25 @@ def test_pruning_does_not_wait_for_a_disk_whose_drive_hangs(lab, monkeypatch):
     assert not lab.backups()
 
 
+def test_backup_with_the_configured_parent_of_a_hung_disk_is_kept(lab, monkeypatch):
+    lab.back_up("--format", "vhdx", "--disk", "a")
+    (backup,) = lab.backups()
+    parent = backup / "config.disks" / "a.vhdx"
+    table = f'[disks.child]\npath = "child.vhdx"\ndifferencing_of = "{parent}"\n'
+    lab.config.write_text(f"{lab.config.read_text()}\n{table}")
+    monkeypatch.setattr(pruning, "_DISK_RESPONSE_S", 0)
+    with hanging_threads(pruning) as hang:
+
+        def parents_of(image):
+            if image.parent == lab.directory:
+                hang()
+            return []
+
+        monkeypatch.setattr(pruning, "parents_of", parents_of)
+        assert 'disk "child"' in lab.back_up("--keep", 1, "--disk", "a")
+    assert backup.exists()
+
+
 @pytest.mark.slow
 def test_vhdx_chains_are_merged_and_other_tools_can_read_them(lab):
     expected = []

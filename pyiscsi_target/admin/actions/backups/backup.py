@@ -272,7 +272,7 @@ class BackUp(Action):
                 raise UsageError(f'disk "{disk.name}" is in memory and cannot be backed up')
         job.require_same_server(served, partial(has_original, config))
         configured = configured_files(config, base_dir_of(context.file), context.inform)
-        pruner = Pruner(earlier, configured, context.inform, served.reserves)
+        pruner = Pruner(earlier, configured.users, context.inform, served.reserves)
         try:
             files = small_files(job, served)
             plan = _Plan(job, served, job.too_large_disks(served), pruner, files.missing_secrets)

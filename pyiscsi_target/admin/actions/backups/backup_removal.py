@@ -155,9 +155,8 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
     def prepare() -> tuple[Pruner, list[Path]]:
         others = [other for other in interrupted_removals(destination) if other != path]
         configured = configured_files(config, base_dir_of(context.file), context.inform)
-        responsive = {user.disk for user in configured.values() if not user.is_detached}
-        reserves = _reserves(context, config, responsive)
-        return Pruner(backups_in(destination), configured, context.inform, reserves), others
+        reserves = _reserves(context, config, configured.responsive_disks)
+        return Pruner(backups_in(destination), configured.users, context.inform, reserves), others
 
     if context.dry_run:
         require_unused(destination)
