@@ -12,6 +12,7 @@
 For a file whose name starts like a scheme, write `./delay:x`.
 """
 
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -95,13 +96,16 @@ def resolve_path(path: str, base: Path) -> str:
     scheme, argument, rest = split(path)
     if scheme in FILTERS:
         return f"{scheme}:{argument}:{resolve_path(rest, base)}"
-    return path if scheme else str(base / Path(path).expanduser())
+    return path if scheme else str(base / os.path.expanduser(path))
 
 
 def image_path(path: str, base: Path) -> Path | None:
-    """Return the file or block device behind `path`, or None if there is none."""
+    """Return the file or block device behind `path`, or None if there is none.
+
+    As in a shell, "~" before the name of an unknown user is an ordinary character.
+    """
     inner = without_filters(path)
-    return None if split(inner)[0] else base / Path(inner).expanduser()
+    return None if split(inner)[0] else base / os.path.expanduser(inner)
 
 
 def without_filters(path: str) -> str:

@@ -107,6 +107,11 @@ def test_malformed_value_in_any_key_gets_a_short_printable_message(directory, ma
             "write paths with backslashes in single quotes",
         ),
         (
+            '[disks.a]\npath = "~nobody-has-this-name/x"',
+            ":2: disks.a.path: begins with ~ and an unknown user "
+            '("~nobody-has-this-name/x"); write the absolute path',
+        ),
+        (
             '[server]\nstate_dir = "~nobody-has-this-name/x"',
             ":2: server.state_dir: begins with ~ and an unknown user "
             '("~nobody-has-this-name/x"); write the absolute path',

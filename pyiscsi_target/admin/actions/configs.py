@@ -82,7 +82,7 @@ def find_disk(config: Config, disk: str) -> str | None:
     try:
         file = image_path(disk, Path())
         actual = file and file.resolve()
-    except (ValueError, RuntimeError):  # a NUL, an unknown ~user, or a loop of links
+    except (ValueError, RuntimeError):  # a NUL, or a loop of links
         return None
     return None if actual is None else disks_by_file(config).get(actual)
 
@@ -148,7 +148,11 @@ def disk_path(disk: DiskConfig, config: Path) -> str:
 def relative_path(image: Path, config: Path) -> str:
     """Return the image's path for the config: relative if it is under the config's directory."""
     absolute, directory = _without_detours(image), _without_detours(config).parent
-    return str(absolute.relative_to(directory) if absolute.is_relative_to(directory) else absolute)
+    if absolute.is_relative_to(directory):
+        relative = str(absolute.relative_to(directory))
+        if not relative.startswith("~"):  # a config would take that for a home directory
+            return relative
+    return str(absolute)
 
 
 def _without_detours(path: Path) -> Path:

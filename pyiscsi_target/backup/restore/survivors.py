@@ -88,10 +88,9 @@ class FormerImage:
 
     def locations(self, config_directory: Path) -> Iterator[Path]:
         """Yield where the image may be: its old path, and its old place relative to the config."""
-        with suppress(RuntimeError):  # the path may start with an unknown home directory
-            old_path = image_path(self.path, Path())
-            if old_path is not None and old_path.is_absolute():
-                yield old_path
+        old_path = image_path(self.path, Path())
+        if old_path is not None and old_path.is_absolute():
+            yield old_path
         with suppress(ValueError):  # the image may not have been below the config's directory
             old_config_directory = PureWindowsPath(self.config).parent
             relative = PureWindowsPath(self.path).relative_to(old_config_directory)

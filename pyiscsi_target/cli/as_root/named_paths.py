@@ -210,8 +210,7 @@ def named_paths(command: str, values: Values) -> list[Named]:
         if (role := _role_of(command, parameter)) is not None:
             paths = _set_values(words) if role is _setting else words
             for word in filter(None, paths):
-                with suppress(RuntimeError):  # "~" of an unknown user
-                    found.append(role(word, values))
+                found.append(role(word, values))
     return [named for named in found if named is not None]
 
 

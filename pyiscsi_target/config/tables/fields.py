@@ -10,8 +10,7 @@ from these marks.
 import ipaddress
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from enum import Enum, IntEnum, auto
@@ -85,8 +84,7 @@ def _as_text(value: object) -> str:
 def _read_path(value: object, info: ValidationInfo) -> Path:
     """Parse a path. A relative path starts at the config file's directory."""
     text = _as_path(value)
-    with _known_home():
-        path = context_of(info).base_dir / Path(text).expanduser()
+    path = context_of(info).base_dir / _with_home(text)
     _reject_invalid_name(text, path)
     return path
 
@@ -118,8 +116,7 @@ def _read_destination(value: object, info: ValidationInfo) -> Path:
     reject_foreign_path(text)
     if ".." in (base_dir / text).parts:
         base_dir = Path(os.path.realpath(base_dir))
-    with _known_home():
-        return Path(os.path.normpath(base_dir / Path(text).expanduser()))
+    return Path(os.path.normpath(base_dir / _with_home(text)))
 
 
 def _resolve_program(words: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
@@ -143,17 +140,16 @@ def _read_disk_path(value: object, info: ValidationInfo) -> str:
         schemes.check_scheme(path)
     except StorageError as error:
         raise ValueError(f"is not a valid path: {error.message_about(path)}") from None
-    with _known_home():
-        image = schemes.image_path(path, base_dir)
-        if image is not None:
-            _reject_invalid_name(schemes.without_filters(path), image)
-        return schemes.resolve_path(path, base_dir)
+    if schemes.image_path(path, base_dir) is not None:
+        text = schemes.without_filters(path)
+        _reject_invalid_name(text, base_dir / _with_home(text))
+    return schemes.resolve_path(path, base_dir)
 
 
-@contextmanager
-def _known_home() -> Iterator[None]:
+def _with_home(text: str) -> Path:
+    """Expand a leading "~". Raises ValueError if it names an unknown user."""
     try:
-        yield
+        return Path(text).expanduser()
     except RuntimeError:
         raise ValueError("begins with ~ and an unknown user; write the absolute path") from None
 

@@ -108,6 +108,21 @@ async def test_attached_image_gets_its_identity_and_parent_back(tmp_path):
         assert "d@monday.vhdx" in new["warnings"][0]
 
 
+@pytest.mark.parametrize("name", ["~/data.img", "~data.img"])
+async def test_tilde_in_the_name_of_an_image_is_not_a_home_directory(tmp_path, monkeypatch, name):
+    file, image = tmp_path / "config.toml", tmp_path / name
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    config_of(tmp_path, disks={})
+    await change(file, *CREATE, image, "--size=1M")
+    assert load_config(file).disks["data"].path == str(image)
+
+
+async def test_path_with_an_unknown_home_directory_is_not_found(tmp_path):
+    config_of(tmp_path, disks={})
+    result = await result_of(tmp_path / "config.toml", *ATTACH, "~nobody-has-this-name/data.img")
+    assert "no such file" in result["errors"][0]
+
+
 def test_recorded_path_matches_in_any_case_on_windows(monkeypatch):
     stored, now = ImageRecord(path=r"C:\Disks\Data.vhdx"), ImageRecord(path=r"c:\disks\data.VHDX")
     monkeypatch.setattr(os.path, "normcase", ntpath.normcase)
