@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shutil
+from contextvars import copy_context
 from dataclasses import replace
 from threading import Event
 
@@ -186,7 +187,8 @@ def test_job_says_why_it_has_stored_a_whole_disk(lab):
         keep=None,
         verify=False,
     )
-    reason, result = Execution(lambda progress: None, Event()).run(job).output
+    # A run sets the origin of its context's requests, which later tests would inherit.
+    reason, result = copy_context().run(Execution(lambda progress: None, Event()).run, job).output
     assert reason.startswith('Disk "a": its size')
     assert SHARED not in result  # although the other disk shares its data
 
