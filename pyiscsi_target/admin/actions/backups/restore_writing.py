@@ -161,6 +161,13 @@ def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_byt
         except ExpectedError as error:
             message = f'disk "{disk.name}" stays offline until it is restored again: {error}'
             raise ControlError(message) from error
+        except KeyboardInterrupt:  # a server that has received all data still finishes
+            disk.context.inform(
+                logging.WARNING,
+                f'Disk "{disk.name}" may be only partly restored. In that case, it stays offline'
+                " until it is restored again.",
+            )
+            raise
     # After step 4, the disk has the copy's identity as well as its data.
     if plan.adoption is not None:
         _adopt_identity(disk, plan)

@@ -260,6 +260,15 @@ def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab, mo
     assert not can_be_opened(lab)
 
 
+def test_ctrl_c_during_the_transfer_warns_that_the_disk_stays_offline(lab, monkeypatch):
+    def press_ctrl_c(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(restore_writing, "send_copy", press_ctrl_c)
+    assert "stays offline" in restore(lab, status=1)
+    assert not can_be_opened(lab)
+
+
 def test_several_disks_or_backups_are_rejected_with_advice(lab, monkeypatch):
     monkeypatch.chdir(lab.directory)
     for config in ((), (lab.config,), ("--config", lab.config)):
