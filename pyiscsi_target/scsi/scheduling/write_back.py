@@ -157,8 +157,7 @@ class WriteBack:
         if length_bytes:
             self.admitted[task] = length_bytes
             self._admitted_bytes += length_bytes
-            batch = self._batches[Change.DATA]
-            if batch.size_bytes + self._admitted_bytes >= batch.max_bytes:
+            if self._is_room_taken():
                 self.has_room = False
 
     def release(self, task: Task) -> None:
@@ -207,14 +206,18 @@ class WriteBack:
     def _fill(self) -> float:
         return 0.0 if self._flush is None else max(batch.fill for batch in self._batches)
 
+    def _is_room_taken(self) -> bool:
+        """Return whether the batch will be full once the admitted writes have been added."""
+        batch = self._batches[Change.DATA]
+        return batch.size_bytes + self._admitted_bytes >= batch.max_bytes
+
     def _update(self) -> None:
         """Start a flush if one is due, and admit as many waiting writes as there is room for."""
         is_full = self._fill() >= 1
         if is_full and not (self._flushed_fills or self._background or self._is_paused):
             self.flushing_since_s = monotonic()
             self._background = asyncio.create_task(self._flush_in_background())
-        batch = self._batches[Change.DATA]
-        is_taken = batch.size_bytes + self._admitted_bytes >= batch.max_bytes
+        is_taken = self._is_room_taken()
         # Each flush of an initiator empties the batch, even while earlier ones are running.
         is_behind = sum(self._flushed_fills[1:]) >= 1
         self.has_room = self._flush is None or not (is_full or is_taken or is_behind)
