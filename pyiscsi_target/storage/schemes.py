@@ -96,7 +96,7 @@ def resolve_path(path: str, base: Path) -> str:
     scheme, argument, rest = split(path)
     if scheme in FILTERS:
         return f"{scheme}:{argument}:{resolve_path(rest, base)}"
-    return path if scheme else str(base / os.path.expanduser(path))
+    return path if scheme else str(base / os.path.expanduser(Path(path)))
 
 
 def image_path(path: str, base: Path) -> Path | None:
@@ -105,7 +105,7 @@ def image_path(path: str, base: Path) -> Path | None:
     As in a shell, "~" before the name of an unknown user is an ordinary character.
     """
     inner = without_filters(path)
-    return None if split(inner)[0] else base / os.path.expanduser(inner)
+    return None if split(inner)[0] else base / os.path.expanduser(Path(inner))
 
 
 def without_filters(path: str) -> str:

@@ -150,7 +150,7 @@ def relative_path(image: Path, config: Path) -> str:
     absolute, directory = _without_detours(image), _without_detours(config).parent
     if absolute.is_relative_to(directory):
         relative = str(absolute.relative_to(directory))
-        if not relative.startswith("~"):  # a config would take that for a home directory
+        if not relative.startswith("~"):  # a config would expand it to a home directory
             return relative
     return str(absolute)
 

@@ -117,6 +117,13 @@ async def test_tilde_in_the_name_of_an_image_is_not_a_home_directory(tmp_path, m
     assert load_config(file).disks["data"].path == str(image)
 
 
+@pytest.mark.parametrize("path", ["~/data.img", "./~/data.img"])
+def test_tilde_in_a_config_is_the_home_directory(tmp_path, monkeypatch, path):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    config = config_of(tmp_path, disks={"data": {"path": path, "size": MIB}})
+    assert config.disks["data"].path == str(tmp_path / "home" / "data.img")
+
+
 async def test_path_with_an_unknown_home_directory_is_not_found(tmp_path):
     config_of(tmp_path, disks={})
     result = await result_of(tmp_path / "config.toml", *ATTACH, "~nobody-has-this-name/data.img")
