@@ -209,8 +209,7 @@ def named_paths(command: str, values: Values) -> list[Named]:
     for parameter, words in values.items():
         if (role := _role_of(command, parameter)) is not None:
             paths = _set_values(words) if role is _setting else words
-            for word in filter(None, paths):
-                found.append(role(word, values))
+            found += [role(word, values) for word in paths if word]
     return [named for named in found if named is not None]
 
 
