@@ -329,7 +329,8 @@ def test_check_accepts_images_that_its_own_server_has_open(images, tmp_path):
 
 async def test_server_stops_responding_when_its_lock_is_broken(images, start):
     async with start() as (live, session):
-        live.allowed_error = "replaced"
+        # Ceph rejects the late write if it begins before the server has noticed the loss.
+        live.allowed_error = ("replaced", "disk_error")
         await session.write(0, 0, b"here" * 128)
         [lock] = json.loads(images.rbd("lock", "ls", "a", "--format", "json"))
         images.rbd("lock", "rm", "a", lock["id"], lock["locker"])
