@@ -5,11 +5,12 @@ import subprocess
 import sys
 import zipfile
 from email import message_from_bytes
+from importlib.metadata import version as installed_version
 
 import pytest
 
+from pyiscsi_target import __version__
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
-from pyiscsi_target.version import NEXT, find_version
 from tests.support.servers.server import ROOT
 from tests.support.system.archives import unpack
 from tests.support.system.process import run_tool
@@ -64,24 +65,27 @@ def test_source_archive_builds_a_complete_wheel(archive, tmp_path):
     assert not re.findall(r"\]\((?!https?:)", readme)  # relative links break on a package index
 
 
+def test_program_reports_the_version_that_was_installed():
+    assert __version__ == installed_version("pyiscsi-target")
+
+
 @pytest.mark.slow
-def test_version_of_a_checkout_follows_commits_and_tags(tmp_path):
-    """No reinstallation is needed, and a build has the same version."""
+def test_version_of_a_build_follows_commits_and_tags(tmp_path):
     git(tmp_path, "init", "--quiet")
     for name in ("pyproject.toml", "README.md"):
         (tmp_path / name).write_bytes((ROOT / name).read_bytes())
     git(tmp_path, "add", ".")
     git(tmp_path, "commit", "--quiet", "-m", "one")
-    versions = [_versions(tmp_path)]
+    versions = [_version(tmp_path)]
     git(tmp_path, "tag", "v0.2.0")
-    versions.append(_versions(tmp_path))
+    versions.append(_version(tmp_path))
     git(tmp_path, "commit", "--quiet", "--allow-empty", "-m", "two")
-    versions.append(_versions(tmp_path))
-    assert versions == [(f"{NEXT}.dev1",) * 2, ("0.2.0",) * 2, ("0.2.1.dev1",) * 2]
+    versions.append(_version(tmp_path))
+    assert versions == ["0.2.0.dev1", "0.2.0", "0.2.1.dev1"]
 
 
-def _versions(checkout):
-    """Return the version that the program reports and that of a build, without the commit."""
+def _version(checkout):
+    """Return the version of a build, without the commit."""
     command = [sys.executable, "-m", "hatchling", "version"]
     built = subprocess.run(command, cwd=checkout, check=True, capture_output=True, text=True)
-    return find_version(checkout).partition("+")[0], built.stdout.strip().partition("+")[0]
+    return built.stdout.strip().partition("+")[0]

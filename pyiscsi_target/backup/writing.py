@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from socket import gethostname
 
+from .. import __version__
 from ..config.load import load_config
 from ..config.model import Config
 from ..config.pipe import base_dir_of
@@ -286,8 +287,6 @@ def write_backup(
         if not job.selected:
             missing |= dict.fromkeys(others, "it is not being served yet")
         require_some_disk(disks, missing)
-        from .. import __version__  # slow: runs git in a clone
-
         manifest = Manifest(
             id=job.id,
             destination=job.destination_id,

@@ -19,6 +19,7 @@ from typing import Any
 
 import click
 
+from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util import shell
 from ..util.errors import ExpectedError, UsageError
@@ -227,8 +228,6 @@ def _suggest_init(error: ExpectedError) -> None:
 
 def _print_version(ctx: click.Context, param: click.Parameter, is_given: bool) -> None:
     if is_given and not ctx.resilient_parsing:
-        from .. import __version__  # slow: runs git in a clone
-
         echo(f"pyiscsi-target, version {__version__}")
         ctx.exit()
 

@@ -4,9 +4,10 @@ A config file that was served by mistake would be overwritten by an initiator. A
 therefore not accepted as a disk unless it has an image extension.
 """
 
-import codecs
 import re
 from pathlib import Path
+
+from ..util.user_text import TextFileError, decode_text
 
 MAX_TEXT_BYTES = 4 * 1024 * 1024
 IMAGE_SUFFIXES = frozenset(
@@ -16,8 +17,7 @@ IMAGE_SUFFIXES = frozenset(
     )
 )
 
-_CONTROL = re.compile(rb"[\0-\x08\x0b\x0e-\x1f\x7f]")
-_UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # written by `>` in Windows PowerShell
+_CONTROL = re.compile(r"[\0-\x08\x0b\x0e-\x1f\x7f]")
 
 
 def is_text_file(path: Path) -> bool:
@@ -27,16 +27,9 @@ def is_text_file(path: Path) -> bool:
     try:
         if not 0 < path.stat().st_size <= MAX_TEXT_BYTES:
             return False
-        content = path.read_bytes()
-    except OSError:  # opening it as a disk will report the error
+        text = decode_text(path.read_bytes(), errors="replace")
+    except (OSError, TextFileError):  # opening the file as a disk will report an OSError
         return False
-    if content.startswith(_UTF_16):
-        content = content.decode("utf-16", "ignore").encode()
-    if _CONTROL.search(content):
-        return False
-    try:
-        content.decode("utf-8")
-    except UnicodeDecodeError:
-        # Treat it as text in a legacy code page if most characters are ASCII.
-        return len(content.decode("ascii", "ignore")) > len(content) // 2
-    return True
+    # Text in a Windows code page has a few undecodable bytes, and a disk full of FFh has no others.
+    is_mostly_decoded = text.count("\N{REPLACEMENT CHARACTER}") <= len(text) // 2
+    return is_mostly_decoded and not _CONTROL.search(text)

@@ -4,19 +4,10 @@ Windows tools add a byte order mark and CRLF line endings, and `>` in Windows Po
 UTF-16. Error messages never quote the content, because it may be a secret.
 """
 
-import codecs
-from contextlib import suppress
+import json
 from pathlib import Path
 
 from .regular_file import open_regular
-
-# UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
-_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 
 
 class TextFileError(ValueError):
@@ -28,20 +19,15 @@ def decode_text(content: bytes, *, errors: str = "strict") -> str:
 
     With `errors="surrogateescape"`, bytes that are not UTF-8 survive a round trip.
     """
-    for mark, encoding in _MARKS.items():
-        if content.startswith(mark):
-            with suppress(UnicodeDecodeError):
-                content = content.decode(encoding).encode()
-            break
-    if b"\0" in content:
-        raise TextFileError(
-            "contains binary data or UTF-16 without a byte order mark; save it as UTF-8"
-        )
     try:
-        return content.decode("utf-8-sig", errors).replace("\r\n", "\n")
+        text = content.decode(json.detect_encoding(content), errors)
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise TextFileError(f"is not UTF-8 text (line {line}); save it as UTF-8") from None
+        encoding = error.encoding.upper()
+        raise TextFileError(f"is not {encoding} text (line {line}); save it as UTF-8") from None
+    if "\0" in text:
+        raise TextFileError("contains binary data; save it as UTF-8")
+    return text.replace("\r\n", "\n")
 
 
 def read_text(path: Path, max_bytes: int, *, errors: str = "strict") -> str:

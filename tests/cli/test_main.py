@@ -1,11 +1,9 @@
 """The command can be run as a module and as a script."""
 
 import os
-import re
 import sys
 from functools import partial
 from importlib.metadata import entry_points
-from pathlib import Path
 
 import click
 import pytest
@@ -102,14 +100,6 @@ def test_wildcards_are_not_expanded_on_windows(monkeypatch, tmp_path):
 def test_version_option_prints_the_version():
     output = CliRunner().invoke(main, ["--version"]).output
     assert output == f"pyiscsi-target, version {__version__}\n"
-
-
-def test_modules_of_most_commands_do_not_import_the_version():
-    """In a clone, finding the version runs git, which would delay every command and Tab."""
-    package = Path(cli.__file__).parents[1]
-    for module in ("cli/__init__", "admin/control/dispatcher", "storage/vhdx/create"):
-        source = (package / f"{module}.py").read_text(encoding="utf-8")
-        assert not re.search(r"^from \.+ import __version__", source, re.M), module
 
 
 @pytest.mark.parametrize(

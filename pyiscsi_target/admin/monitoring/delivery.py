@@ -156,10 +156,7 @@ def digest_of(url: str) -> str:
 
 def _decode(output: bytes) -> str:
     """Decode a program's output. Windows' console programs write it in the OEM code page."""
-    try:
-        return output.decode()
-    except UnicodeDecodeError:
-        return output.decode("oem" if sys.platform == "win32" else "utf-8", "replace")
+    return output.decode("oem" if sys.platform == "win32" else "utf-8", "replace")
 
 
 def _communicate(process: subprocess.Popen[bytes], data: bytes, output: bytearray) -> None:

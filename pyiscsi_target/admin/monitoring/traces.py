@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from ... import __version__
 from ...config.iscsi_names import normalise
 from ...log import iso_time
 from ...server.access.acl import parse_address
@@ -135,8 +136,6 @@ class Traces:
         return Subscription({}, self._stream(trace), end)
 
     async def _stream(self, trace: QueuedTrace) -> AsyncGenerator[bytes, None]:
-        from ... import __version__  # slow in a command; a server has found it at its start
-
         self._running += 1
         self._monitor.add_trace(trace)
         try:

@@ -92,8 +92,6 @@ def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Servic
     values: Values = {}
     if not is_completing:
         values = {**line.values, "config": [str(config)]}
-        # Find the version while still root, because git rejects another user's clone.
-        from ... import __version__  # noqa: F401
     if not advice.is_program_public():
         _import_in_advance(load, line.name)
     _continue_as(service, line.name, values)

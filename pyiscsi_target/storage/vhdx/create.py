@@ -8,6 +8,7 @@ from array import array
 from dataclasses import dataclass, replace
 from uuid import UUID, uuid4
 
+from ... import __version__
 from ...util.rounding import round_up
 from ..base import ImageKind, StorageError, StorageFault
 from ..blocks.chain import ParentPaths
@@ -192,14 +193,9 @@ def create_vhdx(file: ImageFile, disk: NewDisk, *, preallocates: bool = True) ->
     for number, offset in enumerate(HEADER_OFFSETS):
         file.write_blocking(offset, sealed(replace(header, sequence_number=number).pack()))
     file.flush_blocking()
-    file.write_blocking(FILE_IDENTIFIER_OFFSET, FileIdentifier(_creator()).pack())
+    creator = f"pyiscsi-target {__version__}".encode("utf-16-le")
+    file.write_blocking(FILE_IDENTIFIER_OFFSET, FileIdentifier(creator).pack())
     file.flush_blocking()
-
-
-def _creator() -> bytes:
-    from ... import __version__  # slow: runs git in a clone
-
-    return f"pyiscsi-target {__version__}".encode("utf-16-le")
 
 
 def _region_table(disk: NewDisk, bat_bytes: int) -> bytes:
