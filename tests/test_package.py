@@ -5,11 +5,9 @@ import subprocess
 import sys
 import zipfile
 from email import message_from_bytes
-from importlib.metadata import version as installed_version
 
 import pytest
 
-from pyiscsi_target import __version__
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
 from tests.support.servers.server import ROOT
 from tests.support.system.archives import unpack
@@ -53,6 +51,7 @@ def test_source_archive_builds_a_complete_wheel(archive, tmp_path):
         (man_page,) = (name for name in files.namelist() if name.endswith("pyiscsi-target.1"))
         module = (path for path in MODULE_DIRECTORY.rglob("*") if path.is_file())
         assert {path.relative_to(ROOT).as_posix() for path in module} <= {*files.namelist()}
+        assert repr(version).encode() in files.read("pyiscsi_target/_version.py")
         assert b".SS disk create [OPTIONS] [CONFIG] PATH" in files.read(man_page)
     assert {
         "share/man/man1/pyiscsi-target.1",
@@ -63,10 +62,6 @@ def test_source_archive_builds_a_complete_wheel(archive, tmp_path):
     readme = str(metadata.get_payload())
     assert readme.lstrip().startswith("# pyiscsi-target")
     assert not re.findall(r"\]\((?!https?:)", readme)  # relative links break on a package index
-
-
-def test_program_reports_the_version_that_was_installed():
-    assert __version__ == installed_version("pyiscsi-target")
 
 
 @pytest.mark.slow

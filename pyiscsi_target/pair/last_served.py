@@ -9,7 +9,7 @@ from typing import Self
 from ..state.owned_object import ObjectReader, OwnedObject
 from ..state.store import DamagedState, StateError
 
-_DOCUMENT = "gateway"  # the record's name in the state object; older versions ignore it
+_DOCUMENT = "gateway"  # the record's name in the state object
 
 
 @dataclass(frozen=True, slots=True)

@@ -247,7 +247,7 @@ class Installation:
         state, pending = system.service_state(name), Pending.load(program, name)
         if state != State.RUNNING and pending is not None and pending.previous is not None:
             old = old._replace(python=pending.previous)
-        status, copy = system.server_status(config), program.copy_of(old.python)
+        status, copy = control.status_if_any(system, config), program.copy_of(old.python)
         if copy is not None:
             self._require_not_older(version_of(copy))
         elif status is not None:
@@ -261,7 +261,7 @@ class Installation:
             how = "disabled" if system.is_disabled(name) else "stopped"
             self.plan.notes.append(f'Service "{name}" is {how}, so it is not started.')
         elif old != new or state != State.RUNNING:
-            self.plan.notes += stop_effects(system, name, config)
+            self.plan.notes += control.stop_effects(system, name, config)
             check = partial(system.check_config, new)
             self._add(f"check {new.config} with version {version}", check)
             upgrade = partial(control.upgrade, system, program, old, new, config)
@@ -302,17 +302,6 @@ def autoload_removal(program: ProgramDirectory) -> list[Step]:
     """Return the step that undoes --autoload-module, if it is in effect."""
     step = Step(f"delete the PowerShell module {program.autoload}", program.remove_autoload)
     return [step] if program.autoloads else []
-
-
-def stop_effects(system: System, name: str, config: Config) -> list[str]:
-    """Return what initiators will notice. Raises ExpectedError if a stop would lose data."""
-    effects = (system.server_status(config) or {}).get("if_stopped")
-    if effects and effects["harmful"]:
-        raise ExpectedError(
-            f'stopping service "{name}" would lose data: {" ".join(effects["harmful"])} To continue'
-            f" anyway, first run: Stop-Service {name}"
-        )
-    return [*effects["lines"]] if effects else []
 
 
 def _select(system: System, program: ProgramDirectory, request: Request) -> InstalledService | None:

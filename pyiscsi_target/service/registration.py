@@ -2,16 +2,18 @@
 
 import sys
 import sysconfig
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from ..admin.hosting.requirements import FLUSH_S
+from ..config.load import ConfigError, load_config
 from ..config.model import Config
 from ..util.errors import ExpectedError
 from ..util.permissions import is_on_share
 from ..windows.sddl import REPLACE, WRITE, service_sid
 from ..windows.service_command import InstalledService, State
-from .control import stop
+from .control import stop, stop_effects
 from .firewall import public_rule_name, rule_name, service_steps
 from .steps import Plan, Step
 from .system import System, accounts_with
@@ -46,9 +48,12 @@ def plan_service_install(
 
 
 def plan_service_uninstall(system: System, name: str) -> Plan:
-    """Plan the removal of a service. No step touches a file."""
-    if find_service(system, name) is None:
+    """Plan the removal of a service. No step touches a file. Raises ExpectedError."""
+    service = find_service(system, name)
+    if service is None:
         raise ExpectedError(f'service "{name}" is not installed')
+    with suppress(ConfigError):  # a broken config must not prevent the removal
+        stop_effects(system, name, load_config(service.config))
     steps = [
         Step(
             f'remove service "{name}" and its firewall rules, if any', partial(remove, system, name)

@@ -52,8 +52,8 @@ class System(Protocol):
     def check_config(self, service: InstalledService) -> None:
         """Raise ExpectedError unless the service's program runs and accepts its config."""
 
-    def server_status(self, config: Config) -> Json | None:
-        """Return the status of the server of `config`, or None if it does not respond."""
+    def server_status(self, config: Config) -> Json:
+        """Return the status of the server of `config`, of any version. Raises ControlError."""
 
     # Permissions
 

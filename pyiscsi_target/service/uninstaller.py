@@ -2,14 +2,12 @@
 
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
-from ..config.load import ConfigError, load_config
 from ..util.errors import ExpectedError
 from . import control, registration, search_path
 from .control import Pending
-from .installer import autoload_removal, services_of, stop_effects
+from .installer import autoload_removal, services_of
 from .program import PRODUCT, ProgramDirectory
 from .steps import Plan, Step
 from .system import System
@@ -28,8 +26,6 @@ class Uninstallation:
         self.in_use: list[Path] = []
         """After the steps: the files that Windows will delete when it restarts."""
         for service in self.services:
-            with suppress(ConfigError):  # a broken config must not prevent the removal
-                stop_effects(system, service.name, load_config(service.config))
             plan.steps += registration.plan_service_uninstall(system, service.name).steps
         plan.steps += autoload_removal(program)
 

@@ -195,8 +195,7 @@ def lock_byte(fd: int, shared: bool, offset: int = _LOCKED_BYTE) -> bool:
 
     Returns False if the file system does not support locks, and raises PermissionError on a
     conflict. `msvcrt` is not used, because it has only exclusive locks. The default byte is far
-    beyond the data, and older versions of the server lock it too, so that they are excluded as
-    well.
+    beyond the data.
     """
     handle, region = msvcrt.get_osfhandle(fd), (0, 1, 0, _at(offset))
     _unlock(handle, *region)  # fails if there is no lock

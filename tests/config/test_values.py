@@ -228,7 +228,7 @@ def test_the_line_end_is_not_part_of_a_secret(tmp_path, content):
     [
         (b"eleven-byte", "11 bytes"),
         (b"", "is empty"),
-        ("twelve-bytes".encode("utf-16-le"), "UTF-16"),
+        (b"twelve-bytes\0", "binary data"),
         (b"twelve-bytes\nmore", "one line"),
         pytest.param(b"x" * 5000, "larger than 4096 bytes", id="large"),
     ],

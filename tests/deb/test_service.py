@@ -69,6 +69,31 @@ def test_upgrade_restarts_neither_a_ram_disk_nor_a_stopped_service(machine, pack
     assert state(machine) == ("enabled", "active")
 
 
+@pytest.mark.parametrize("loses_file", [False, True])
+def test_previous_release_is_restarted_unless_it_has_the_only_copy_of_a_disk(
+    machine, packages, previous_package, loses_file
+):
+    image = "/srv/iscsi/data.img"
+    machine.install(previous_package)
+    machine.run(f"pyiscsi-target disk attach {image} --create --size 1MiB --no-target")
+    machine.run(f"printf precious | dd of={image} conv=notrunc")
+    pid = machine.service("MainPID")
+    if loses_file:
+        machine.run(f"rm {image}")
+    output = machine.install(packages[0])
+    if loses_file:
+        assert machine.service("MainPID") == pid
+        assert "disk rescue" in output
+        assert "Do not stop" in machine.run("pyiscsi-target backup /mnt/backups", succeeds=False)
+        machine.run("pyiscsi-target stop --dry-run", succeeds=False)
+        alerts = machine.run("pyiscsi-target status")
+        machine.run(re.search(r"pyiscsi-target disk rescue .*", alerts)[0])
+        machine.run("pyiscsi-target stop --dry-run && systemctl restart pyiscsi-target")
+    assert machine.service("MainPID") not in ("0", pid)
+    assert "Health:" in machine.run("pyiscsi-target status")
+    assert machine.run(f"head --bytes 8 {image}") == "precious"
+
+
 def test_service_is_not_started_against_the_administrators_setup(machine, packages):
     listen = "import socket, time; s = socket.create_server(('', 3260)); time.sleep(3600)"
     machine.run(f'systemd-run --unit other python3 -c "{listen}"')

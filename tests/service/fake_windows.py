@@ -4,6 +4,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from pyiscsi_target.admin.control import NotRunning
 from pyiscsi_target.service.installer import Installation, Request
 from pyiscsi_target.service.program import LAUNCHER, PYTHON, Package, ProgramDirectory, version_of
 from pyiscsi_target.service.uninstaller import Uninstallation
@@ -39,6 +40,7 @@ class FakeWindows:
     restricted: list[Path] = field(default_factory=list)
     rules: dict[str, tuple[list[int], str]] = field(default_factory=dict)
     harmful: list[str] = field(default_factory=list)
+    status_error: Exception | None = None
     deleted_at_restart: list[Path] = field(default_factory=list)
     path: str = PATH
     app: str | None = None
@@ -163,6 +165,8 @@ class FakeWindows:
             raise ExpectedError("blocked")
 
     def server_status(self, config):
+        if self.status_error:
+            raise self.status_error
         for name, service in self.services.items():
             if self.faults.get(service.running or "") == "crash":
                 self.kill_service(name)
@@ -185,7 +189,7 @@ class FakeWindows:
                     ],
                     "if_stopped": {"lines": [], "harmful": self.harmful},
                 }
-        return None
+        raise NotRunning("no server is running")
 
     def descriptor(self, path):
         path.stat()

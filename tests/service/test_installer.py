@@ -5,16 +5,19 @@ import os
 import shutil
 import socket
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.control import ControlError, NotRunning, OtherVersion
 from pyiscsi_target.cli import install as install_command
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import ConfigError, load_config
 from pyiscsi_target.service import installer
 from pyiscsi_target.service.program import LAUNCHER, PYTHON, Package
+from pyiscsi_target.service.registration import plan_service_uninstall
 from pyiscsi_target.service.search_path import with_directory, without_directory
 from pyiscsi_target.util.errors import ExpectedError, UsageError
 from pyiscsi_target.windows.service_command import State
@@ -257,6 +260,19 @@ def test_nothing_is_planned_for_an_invalid_config_or_a_stop_that_loses_data(syst
     system.config.write_text("[broken")
     with pytest.raises(ConfigError):
         system.plan("2.0.0")
+    system.uninstall()
+    assert system.services == {}
+
+
+@pytest.mark.parametrize("error", [ControlError, NotRunning, OtherVersion])
+def test_running_service_that_gives_no_status_is_not_stopped(system, error):
+    system.install("1.0.0")
+    system.status_error = error("the cause")
+    remove_service = partial(plan_service_uninstall, system, NAME)
+    for change in (partial(system.plan, "2.0.0"), system.uninstall, remove_service):
+        with pytest.raises(ExpectedError, match=r"the cause.*Stop-Service"):
+            change()
+    system.request_stop(NAME)
     system.uninstall()
     assert system.services == {}
 

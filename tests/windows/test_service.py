@@ -17,8 +17,11 @@ from dataclasses import replace
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
+from scripts.windows_zip.package import build_zip
+from tests.releases.sources import previous_wheel
 from tests.support.servers.server import ROOT, TARGET, Setup
 from tests.support.system.process import run_tool
+from tests.windows.python import unpack, windows_runtime
 from tests.windows.shell import commands, run_inside
 
 pytestmark = [
@@ -232,3 +235,29 @@ def test_service_of_a_pip_installation_serves_and_is_adopted(
         run("uninstall")
     assert sorted(os.listdir(home)) == environment
     assert (lab / "data.vhdx").exists()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("loses_file", [False, True])
+def test_previous_release_is_upgraded_unless_it_has_the_only_copy_of_a_disk(
+    fresh_windows, windows_package, tmp_path, loses_file
+):
+    windows, port = fresh_windows, free_port()
+    built = tmp_path / "previous"
+    previous = unpack(build_zip(windows_runtime(), previous_wheel(built), built, level=0), tmp_path)
+    old, new = previous / f"{NAME}.exe", windows_package / f"{NAME}.exe"
+    data, url = windows.drive_c / "data", f"iscsi://127.0.0.1:{port}/{TARGET}/0"
+    options = ("--data-dir", windows.path(data), "--portal", f"127.0.0.1:{port}", "--web", "off")
+    old_version = result_of(windows, old, "install", *options)["version"]
+    result_of(windows, old, "target", "add", TARGET, "--allow", "127.0.0.1")
+    result_of(windows, old, "disk", "add", "data", "8MiB")
+    run_tool(["qemu-io", "-f", "raw", "-c", "write -P 0x5a 1M 1M", url])
+    if loses_file:
+        next(data.rglob("data.vhdx")).unlink()
+        (error,) = result_of(windows, new, "install", status=1)["errors"]
+        assert "would lose data" in error
+        assert result_of(windows, new, "status")["server"]["version"] == old_version
+        result_of(windows, new, "disk", "rescue")
+    assert result_of(windows, new, "install")["previous_version"] == old_version
+    assert result_of(windows, new, "disk", "list")["running"]
+    run_tool(["qemu-io", "-r", "-f", "raw", "-c", "read -P 0x5a 1M 1M", url])

@@ -21,6 +21,7 @@ from pydantic.fields import FieldInfo
 from ...config.editing.edit import EnteredSize, size_warning
 from ...config.model import Config
 from ...util.errors import UsageError
+from ..control import require_same_version
 from ..control.command_line import command_line
 from .context import ActionContext, Outcome
 from .locks import Lock, disk_lock
@@ -178,9 +179,11 @@ class Action(BaseModel, ABC):
     """Whether `run` reports its progress, and stops safely if a report raises ExpectedError."""
     locks_disks: ClassVar[bool] = True
     """False if the action only edits the config, and so need not wait for a busy disk."""
+    accepts_any_version: ClassVar[bool] = False
+    """Whether the action may run while the server has another `PROTOCOL`."""
 
     def __init_subclass__(cls) -> None:
-        """Make every `run` hold the action's locks, whichever front end calls it."""
+        """Make every `run` check the server's version and hold its locks, in every front end."""
         super().__init_subclass__()
         if "run" in vars(cls):
             cls.run = _with_locks(cls.run)  # type: ignore[method-assign]
@@ -237,10 +240,14 @@ def _with_locks(
         # Image files that are given without a config are protected by their own locks.
         if context.dry_run or context.has_locks or not os.path.isfile(context.file):
             return run(action, context)
-        while locks := action.locks(config := context.load()):
+        config = context.load()
+        if not action.accepts_any_version:
+            require_same_version(config.server.state_dir)
+        while locks := action.locks(config):
             with context.holding(config, locks):
                 # If a disk was renamed during the wait, these are the wrong locks, so try again.
-                if action.locks(context.load()) == locks:
+                config = context.load()
+                if action.locks(config) == locks:
                     return run(action, replace(context, has_locks=True))
         return run(action, context)
 

@@ -269,5 +269,5 @@ def _add_status(info: DiskInfo, report: DiskReport) -> None:
     """Override what the files show with what the running server reports."""
     info["problem"] = report["problem"]
     info["size_bytes"] = report["size_bytes"] or info["size_bytes"]
-    if report.get("allocated_bytes") is not None:
+    if report["allocated_bytes"] is not None:
         info["allocated_bytes"] = report["allocated_bytes"]

@@ -14,7 +14,7 @@ WAITING_MAX = 1000  # events; more are dropped while the server is not respondin
 
 
 def report_event(state_dir: Path, event: str, **fields: Field) -> None:
-    """Make the server log an event, if it is running and supports that. Blocking."""
+    """Make the server log an event, if it is running. Blocking."""
     with suppress(ControlError):
         ask(state_dir, "record_event", event=event, fields=fields)
 

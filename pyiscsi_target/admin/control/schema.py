@@ -469,8 +469,8 @@ class StatusReport(TypedDict):
     alerts: list[ProblemReport]
     """all current alerts, merged by cause, with the critical ones first"""
     problems: list[ProblemReport]
-    """the current alerts, except `redundancy_lost` and `unclean_stop`, which do not mean that
-    anything is wrong with the server now"""
+    """the current alerts, except `redundancy_lost`, `unclean_stop`, `no_volume` and
+    `disk_recreated`, which do not mean that anything is wrong with the server now"""
     summary: list[ProblemReport]
     """the `problems` merged by cause, for display; `disk` is null in an entry that covers several
     disks"""

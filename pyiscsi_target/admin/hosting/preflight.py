@@ -207,20 +207,12 @@ def _listeners(server: ServerConfig, running: Json) -> Iterator[Message]:
     own = [*map(parse_endpoint, running["server"]["portals"])]
     yield from try_portals(server, own)[0]
     if "pid" in running["server"]:
-        own += _own_web_listeners(server)
+        listeners = ask(server.state_dir, "running_config")["web_listeners"]
+        own += map(parse_endpoint, listeners)
     for key, why in web_problems(server, own):
         # Ignore a conflict on the default address, which several servers may share.
         if key[-1] in server.model_fields_set:
             yield key, why
-
-
-def _own_web_listeners(server: ServerConfig) -> list[Endpoint]:
-    """Ask the running server for its web addresses. If it does not say, assume the config's."""
-    with suppress(ControlError):
-        listeners = ask(server.state_dir, "running_config").get("web_listeners")
-        if listeners is not None:
-            return [*map(parse_endpoint, listeners)]
-    return [*web_listeners(server).values()]
 
 
 def _certificate(server: ServerConfig) -> Iterator[Message]:

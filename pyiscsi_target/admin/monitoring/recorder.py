@@ -46,7 +46,7 @@ _log = logging.getLogger(__name__)
 
 
 def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, LastDelivery]]:
-    """Decode the events file. A later version may add other kinds of record."""
+    """Decode the events file, skipping records of an unknown kind."""
     events: list[Event] = []
     failovers: _Failovers = {}
     deliveries = {}
@@ -89,8 +89,7 @@ def _with_beginning(failover: Failover, began_s: float) -> Failover:
 def _failover_records(failovers: _Failovers) -> Iterator[object]:
     """Encode failovers for the history file.
 
-    Newer fields get their own records, because earlier releases reject a record that is longer than
-    they expect, but skip one of an unknown kind.
+    The "failover" record has a fixed length, so the other fields follow it in their own records.
     """
     for (disk, _), failover in failovers.items():
         steps = [(step.time_s, step.type, step.initiator) for step in failover.steps]

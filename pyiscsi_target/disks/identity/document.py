@@ -69,9 +69,7 @@ class Detachment(_Stored):
     read_only: bool = False
     discard_on_exit: bool = False
     settings: dict[str, Any] = {}  # the config keys that determined the disk's identity and layout
-    # The disk's other config keys. They are kept apart, because older versions apply every key in
-    # `settings`.
-    other_settings: dict[str, Any] = {}
+    other_settings: dict[str, Any] = {}  # the disk's other config keys
 
 
 class RestoreRecord(_Stored):
@@ -92,7 +90,7 @@ class IdentityRecord(_Stored):
     # The disk's earlier seeds, each with the time at which `disk new-identity` replaced it
     former_seeds: dict[str, float] = {}
     # The initiators that keep the write cache off, separated by commas. It is a string so that it
-    # can travel with the `identity_keys`, even to a server of an earlier release.
+    # can travel with the `identity_keys`.
     write_cache_off: str = ""
 
     format: str | None = None  # see `was_served` and `is_from_first_version`

@@ -51,7 +51,7 @@ def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> IdentityRecord:
         folders = {str(Path(parent.file.name).resolve().parent) for parent in images[1:]}
         more |= IdentityRecord(parent_folders=sorted(folders))
     if images and not isinstance(images[0], VhdxDisk):
-        # Record a VHD's size even if it is unambiguous, because an older version may merge the
-        # image into a parent that has two possible sizes.
+        # Record a VHD's size even if it is unambiguous, because the image may be merged into a
+        # parent that has two possible sizes.
         more |= IdentityRecord(served_bytes=images[0].size_bytes)
     return more

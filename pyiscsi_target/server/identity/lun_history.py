@@ -13,7 +13,7 @@ from ...config.model import Config, TargetConfig
 from ...log import log_event
 from ...state.store import StateError, StateReader, StateStore
 
-_DOCUMENT = "luns"  # older versions ignore this state document
+_DOCUMENT = "luns"
 
 LunDisks = Mapping[int, Collection[str]]
 """Disk names by LUN. A LUN has several if initiators have different LUN maps."""

@@ -86,14 +86,13 @@ class Label(NamedTuple):
 
     description: str = ""
     job: str = ""  # the scheduled job that took it, and so may delete it
-    # For a snapshot that its job must keep, the job's name is stored here instead of in `job`, so
-    # that even an earlier release does not delete it.
+    # For a snapshot that its job must keep, the job's name is stored here instead of in `job`.
     exempt_from: str = ""
     # The times at which a restore made a raw disk stop descending from this snapshot, or descend
     # from it again (see `snapshot_tree`).
     switches_s: tuple[float, ...] = ()
-    # The disk's reservations, as unvalidated JSON for `disks.reservations.decode_record`. This also
-    # holds `raw_bytes`, because earlier releases drop any other new key when they rewrite a label.
+    # The disk's reservations, as unvalidated JSON for `disks.reservations.decode_record`. The
+    # stored format also keeps `raw_bytes` in this object.
     reservations: object = None
     # When the snapshot was taken. Earlier releases used only the file's modification time, which
     # copying the file loses.

@@ -64,5 +64,5 @@ def test_warnings_of_one_initiator_are_dismissed_in_the_documented_order():
     kinds = ["redundancy_lost", "initiator_refused", "host_unsteady"]
     dismiss = Remedy("Dismiss", "dismiss-alert")
     alerts = [alert_of(kind, initiator=NODE, others=[dismiss]) for kind in reversed(kinds)]
-    status = {"alerts": [alert.report() for alert in alerts]}
+    status = {"alerts": [alert.report() for alert in alerts], "problems": []}
     assert [alert.kind for alert in _dismissible(status)] == kinds

@@ -235,7 +235,7 @@ class AcceptDevice(Action):
                 "changed",
                 Subject("disk", name),
                 [Difference("device", after=device)],
-                response.get("users", ()),
+                response["users"],
             )
-            return Outcome(changes=(row,), harmful=tuple(response.get("harmful", ())), result=facts)
+            return Outcome(changes=(row,), harmful=tuple(response["harmful"]), result=facts)
         return Outcome((f'Accepted {device} as the device of disk "{name}".',), result=facts)

@@ -32,7 +32,7 @@ def config_in_server(file: Path, state_dirs: list[Path]) -> Config | None:
     for state_dir in state_dirs:
         with suppress(NotRunning):
             status = ask(state_dir, "status")
-            own_file = status["server"].get("config")
+            own_file = status["server"]["config"]
             text = running_text(state_dir)
             if text and own_file and Path(own_file).resolve() == file.resolve():
                 return _with_current_sizes(file, text, status)
