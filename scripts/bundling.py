@@ -82,9 +82,9 @@ def cached(name: str, inputs: str, build: Callable[[Path], None]) -> Path:
     return directory
 
 
-def build_wheel(directory: Path, source: Path = ROOT) -> Path:
-    """Build a wheel of the checkout `source` in an empty directory."""
-    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", directory, source)
+def build_wheel(directory: Path) -> Path:
+    """Build a wheel of this checkout in an empty directory."""
+    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", directory, ROOT)
     [wheel] = directory.glob("*.whl")
     return wheel
 

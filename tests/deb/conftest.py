@@ -10,7 +10,7 @@ from scripts.deb.package import build_deb
 from scripts.deb.wheels import MACHINES
 from scripts.deletion import delete_tree
 from tests.deb.machine import booted, debian
-from tests.releases.sources import previous_wheel
+from tests.releases.sources import build_previous
 from tests.support.system.capabilities import CHOWN, NAMESPACES
 from tests.support.system.process import run_tool, tool
 
@@ -23,17 +23,18 @@ def packages(tmp_path_factory):
     directory.chmod(0o755)
     wheel = build_wheel(directory)
     newer = shutil.copy(wheel, directory / "pyiscsi_target-99.0-py3-none-any.whl")
-    return [_package(wheel, directory), _package(newer, directory)]
+    return [build_deb(one, architecture(), directory, compression="gzip") for one in (wheel, newer)]
 
 
-@pytest.fixture
-def previous_package(packages, tmp_path):
-    return _package(previous_wheel(tmp_path / "previous"), packages[0].parent)
+@pytest.fixture(scope="session")
+def previous_package(packages, tmp_path_factory):
+    source = tmp_path_factory.mktemp("previous")
+    built = build_previous(source, "deb", "--architecture", architecture())
+    return built.rename(packages[0].with_name(built.name))
 
 
-def _package(wheel, directory):
-    [architecture] = (name for name, one in MACHINES.items() if one == platform.machine())
-    return build_deb(wheel, architecture, directory, compression="gzip")
+def architecture():
+    return next(name for name, machine in MACHINES.items() if machine == platform.machine())
 
 
 @pytest.fixture

@@ -17,11 +17,10 @@ from dataclasses import replace
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
-from scripts.windows_zip.package import build_zip
-from tests.releases.sources import previous_wheel
+from tests.releases.sources import build_previous
 from tests.support.servers.server import ROOT, TARGET, Setup
 from tests.support.system.process import run_tool
-from tests.windows.python import unpack, windows_runtime
+from tests.windows.python import unpack
 from tests.windows.shell import commands, run_inside
 
 pytestmark = [
@@ -243,8 +242,7 @@ def test_previous_release_is_upgraded_unless_it_has_the_only_copy_of_a_disk(
     fresh_windows, windows_package, tmp_path, loses_file
 ):
     windows, port = fresh_windows, free_port()
-    built = tmp_path / "previous"
-    previous = unpack(build_zip(windows_runtime(), previous_wheel(built), built, level=0), tmp_path)
+    previous = unpack(build_previous(tmp_path / "source", "windows_zip"), tmp_path)
     old, new = previous / f"{NAME}.exe", windows_package / f"{NAME}.exe"
     data, url = windows.drive_c / "data", f"iscsi://127.0.0.1:{port}/{TARGET}/0"
     options = ("--data-dir", windows.path(data), "--portal", f"127.0.0.1:{port}", "--web", "off")
