@@ -302,6 +302,10 @@ class LogicalUnit:
         reserved = self._reserved_by is not None
         self.unrestricted = frozenset[NexusKey]() if reserved else self._reservations.unrestricted
         self.monitor.is_reserved = reserved or self._reservations.reservation is not None
+        # Only the transport knows every waiting command, because some have not reached a disk yet.
+        for nexus in self.attentions.nexuses:
+            if nexus.transport is not None and self.conflicts(nexus, Access.WRITES):
+                nexus.transport.fence(self)
 
     def conflicts(self, nexus: Nexus, access: Access) -> bool:
         """Return whether a reservation of either kind forbids this access by the nexus."""

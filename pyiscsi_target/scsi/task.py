@@ -1,7 +1,7 @@
 """I_T nexuses, their tasks, and the results of tasks (SAM-6 clause 5)."""
 
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from sys import intern
@@ -71,7 +71,7 @@ class Throttle(Protocol):
 
 
 class Transport(Protocol):
-    """The iSCSI session of a nexus. It shows whether the initiator is alive, for reports only."""
+    """The iSCSI session of a nexus. Its signs of whether the initiator is alive are for reports."""
 
     @property
     def age_s(self) -> float:
@@ -88,6 +88,10 @@ class Transport(Protocol):
 
     def probe(self) -> None:
         """Ping the initiator, so that `is_responding` is up to date in a few seconds."""
+        ...
+
+    def fence(self, unit: object) -> None:
+        """Add a logical unit to `Task.fenced_from` for every command that has arrived so far."""
         ...
 
 
@@ -207,6 +211,7 @@ class Task:
         "cdb",
         "data_in_limit",
         "data_out",
+        "fenced_from",
         "is_overtaken",
         "is_stale_read",
         "lun",
@@ -244,6 +249,9 @@ class Task:
         self.row: CommandInfo  # set before the task is QUEUED or RUNNING
         self.aborted = False  # an aborted task gets no response, unless `answer_aborted`
         self.answer_aborted = False  # respond with TASK ABORTED (TAS=1)
+        # The logical units that have fenced the nexus since the command arrived. The command never
+        # writes to them, even if the nexus regains access. A copy can write to several.
+        self.fenced_from: Collection[object] = ()
         self.is_stale_read = False  # writes do not wait for the range lock of a stale read
         self.is_overtaken = False  # a write has overtaken this read, whose data must be discarded
         self.on_abort: Callable[[], None] | None = None  # interrupts the task's current wait

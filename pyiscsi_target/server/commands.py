@@ -107,6 +107,7 @@ class Commands:
         if (command.flags | _IGNORED_FLAGS) == _SIMPLE_READ or (
             (command.flags | _IGNORED_FLAGS) == _SIMPLE_WRITE
             and command.data
+            and not command.fenced_from
             and (transfer is None or transfer.received == command.expected_length)
         ):
             outcome = self._fast_path.execute(
@@ -194,7 +195,7 @@ class Commands:
         self._owner.run(self._finish(command, task, outcome))
 
     def _new_task(self, command: Command) -> Task:
-        return Task(
+        task = Task(
             self.nexus,
             command.lun,
             command.cdb,
@@ -204,6 +205,8 @@ class Commands:
             self._memory.allocate,
             command.expected_length if command.transfer is None else 0,
         )
+        task.fenced_from = command.fenced_from
+        return task
 
     def _attach(self, command: Command, task: Task) -> None:
         """Attach a task that has to wait, and charge its data to the memory budget."""

@@ -14,6 +14,7 @@ from ..iscsi.target.login import NO_TARGET, LoginError, LoginResult
 from ..iscsi.target.session import TargetSession
 from ..scsi.logical_unit import MappedNexus
 from ..scsi.target_device import TargetDevice
+from ..scsi.task import Task
 from .close_reason import CloseReason
 from .connection import Connection
 from .running_config import RunningConfig
@@ -75,6 +76,13 @@ class Session:
         """Ping the initiator on each connection."""
         for connection in self.connections.values():
             connection.probe(is_poll=is_poll)
+
+    def fence(self, unit: object) -> None:
+        """Keep the outstanding commands from writing to a logical unit, wherever they wait."""
+        for command in self.protocol.commands.values():
+            command.fenced_from = {*command.fenced_from, unit}
+            if isinstance(command.task, Task):
+                command.task.fenced_from = command.fenced_from
 
     def counters(self) -> dict[str, float]:
         """Return the session's totals of commands, waiting time and bytes.

@@ -26,7 +26,7 @@ PDUs for its tag.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import count
 from struct import Struct
 
@@ -52,6 +52,7 @@ class Command:
         "credit",
         "data",
         "expected_length",
+        "fenced_from",
         "flags",
         "itt",
         "lun",
@@ -85,6 +86,7 @@ class Command:
         self.rejection = b""  # sense data, if its data violates the negotiated keys
         self.aborted = False
         self.task: object = None  # for the owner: the SCSI task that executes it
+        self.fenced_from: Collection[object] = ()  # for the owner: disks that it must not write to
 
     @property
     def attribute(self) -> int:

@@ -20,12 +20,14 @@ from .write_same import write_same, written_bytes
 def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
     """Raise the reason why the command may not run, in the order of SAM-6 clause 5.3.3.
 
-    An outdated write (`TaskSet.outdate`) fails first, because initiators would retry it after a
-    unit attention. If the initiator may have abandoned this path, it is told to retry before
-    anything else, so that no unit attention is lost on a dead path.
+    A write that is outdated (`TaskSet.outdate`) or was fenced while it waited fails first, because
+    initiators would retry it after a unit attention. If the initiator may have abandoned this path,
+    it is told to retry before anything else, so that no unit attention is lost on a dead path.
     """
     if row.writes and lu.tasks.is_outdated(task):
         raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
+    if row.writes and lu in task.fenced_from:
+        raise ReservationConflict
     is_doubtful = task.nexus.in_doubt is not None and task.nexus.in_doubt(task)
     if is_doubtful and (not _may_run_late(row) or task.nexus in lu.attentions.pending):
         raise retry_command()

@@ -30,7 +30,7 @@ from ..logical_unit import LogicalUnit, units_of
 from ..reservations import Access
 from ..scheduling.queue_slots import stop_waiting
 from ..scheduling.write_back import Change
-from ..sense import Asc, ScsiError, SenseKey, StatusError
+from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, StatusError
 from ..task import PART_OF_COPY, CopyResult, Nexus, Outcome, Result, Task, TaskAborted, fresh_buffer
 from .admission import run_later
 from .read_write import decode_extent, flush, write
@@ -226,12 +226,13 @@ async def _copy_piece(
 class _Side(Task):
     """The task of a copy on its source or destination disk. Between pieces, it is QUEUED."""
 
-    __slots__ = ("_work", "first_byte", "lu")
+    __slots__ = ("_command", "_work", "first_byte", "lu")
 
     row: CommandRow
 
     def __init__(self, task: Task, lu: LogicalUnit, first_byte: int, row: CommandRow) -> None:
         super().__init__(task.nexus, task.lun, b"", attribute=PART_OF_COPY, tag=task.tag)
+        self._command = task
         self.lu = lu
         self.first_byte = first_byte
         self.row = row
@@ -279,7 +280,8 @@ class _Side(Task):
     async def use_disk(self) -> Result:
         """Run the work that was passed to `do`, with its range locked.
 
-        Raises ScsiError (COPY ABORTED) if the medium has changed while the copy was waiting.
+        Raises ScsiError (COPY ABORTED) if the medium has changed while the copy was waiting, and
+        ReservationConflict if the destination has fenced the nexus since the command arrived.
         """
         lu = self.lu
         lba, blocks = decode_extent(self.cdb)
@@ -292,6 +294,8 @@ class _Side(Task):
         ):
             raise copy_aborted(Asc.COPY_TARGET_DEVICE_NOT_REACHABLE)
         if self.row.writes:
+            if lu in self._command.fenced_from:
+                raise ReservationConflict
             if self.nexus.initiator_name is not lu.monitor.writing_hosts.last:
                 lu.monitor.wrote(self.nexus, lu.settings)
             lu.monitor.failover_watch.last_write_s = monotonic()

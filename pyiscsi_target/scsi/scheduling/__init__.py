@@ -32,5 +32,6 @@ next three groups, and RUNNING in the last. An abort ends every wait, except tha
       the store                    the I/O completes                  (storage)
 
 A QUEUED task has not touched the medium. It is checked again before it runs
-(`commands.admission.check_state`), so a PREEMPT or a quiesce waits only for RUNNING tasks.
+(`commands.admission.check_state`), so a PREEMPT or a quiesce waits only for RUNNING tasks. A
+write whose nexus was fenced during any wait fails, even if the fence is gone (`Task.fenced_from`).
 """

@@ -151,7 +151,7 @@ async def test_throttled_write_is_fenced_by_a_preempt_and_survives_a_reload(tmp_
         assert not writing.done()
         config_of(tmp_path, disks={"disk": image}, targets={TARGET: {"initiators": [rule]}})
         assert (await asyncio.to_thread(ask, tmp_path / "state", "reload"))["applied"]
-        assert (await writing).asc == (0x2A, 0x05)  # REGISTRATIONS PREEMPTED
+        assert (await writing).status == Status.RESERVATION_CONFLICT
         done = await two.command(read_16(0, 1), read_bytes=BLOCK)
         assert (done.status, done.data) == (Status.GOOD, bytes(BLOCK))
         assert not unit.slow_path
