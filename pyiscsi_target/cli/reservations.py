@@ -142,5 +142,4 @@ def _summary(disk: ReservationReport) -> str:
         return f"reserved by {disk['reserved_by']} (RESERVE)"
     if not disk["registrations"]:
         return "no registrations"
-    survives = "survives a power loss" if disk["aptpl"] else "does not survive a power loss"
-    return f"{disk['type'] or 'not reserved'}, generation {disk['generation']}, {survives}"
+    return f"{disk['type'] or 'not reserved'}, generation {disk['generation']}"

@@ -1,9 +1,7 @@
 """Stores persistent reservations, in one document per disk name.
 
-With APTPL=1, reservations survive everything. With APTPL=0, they survive a restart of the process,
-which initiators see as a reset, but not a reboot, which counts as a power loss. The kernel's boot
-ID distinguishes the two. Without a boot ID (outside Linux), reservations are always kept, because
-a stale one can be preempted, whereas a missing one can cost data.
+They survive a reboot even without APTPL, because a stale reservation can be preempted, whereas a
+lost one lets a fenced node write. Only PRGENERATION restarts, which the stored boot ID decides.
 
 If both state files of a disk are damaged, its reservations are lost (SPC-4 clause 5.13.5.3): media
 access commands fail with 44h/01h until an initiator sends REPLACE LOST RESERVATION or the operator
@@ -13,9 +11,9 @@ clears the condition.
 import hashlib
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from ..log import log_event
 from ..scsi.reservations import (
@@ -56,11 +54,6 @@ def is_per_disk(document: str) -> bool:
     return document.startswith(_PREFIX)
 
 
-class _Loaded(NamedTuple):
-    kept: State
-    dropped: State = NOTHING  # the state that a reboot has discarded, because APTPL was not set
-
-
 class KnownReservations:
     """Reads the stored reservations of disks."""
 
@@ -73,13 +66,10 @@ class KnownReservations:
 
         Raises StateError if the files may be intact, but cannot be read now.
         """
-        return self._load(disk).kept
-
-    def _load(self, disk: str) -> _Loaded:
         try:
             document = self._documents.load(document_name(disk))
             if document is None:
-                return _Loaded(NOTHING)
+                return NOTHING
             state = _decode(document)
             same_boot = document["boot_id"] == self._boot_id
         except (DamagedState, KeyError, TypeError, ValueError) as error:
@@ -92,13 +82,9 @@ class KnownReservations:
                 hint="commands are rejected until an initiator sends REPLACE LOST RESERVATION, or"
                 " you run: pyiscsi-target reservations CONFIG --clear-lost DISK",
             )
-            return _Loaded(State(lost=True))
-        if same_boot:
-            return _Loaded(state)
-        if not state.aptpl:
-            return _Loaded(NOTHING, dropped=state)
+            return State(lost=True)
         # PRGENERATION restarts at zero after a power loss (SPC-5 clause 6.16.2)
-        return _Loaded(State(state.registrations, state.reservation, 0, state.aptpl))
+        return state if same_boot else replace(state, generation=0)
 
 
 class StoredReservations(KnownReservations):
@@ -113,28 +99,10 @@ class StoredReservations(KnownReservations):
         self._store = store
         self._workers = workers
 
-    def open(self, disk: str, *, is_server: bool = False) -> State:
-        """Like `load`, but also create the files, so that later changes need no free space.
-
-        With `is_server`, also log the reservations that a reboot has dropped. Commands leave that
-        message to the server.
-        """
-        empty = self._document(disk, NOTHING)
-        self._store.create(document_name(disk), empty)
-        kept, dropped = self._load(disk)
-        if is_server and dropped.registrations:
-            log_event(
-                _log,
-                logging.WARNING,
-                "reservations_dropped",
-                disk=disk,
-                registrations=len(dropped.registrations),
-                hint="the server has rebooted, and the initiators had not set APTPL; any of them"
-                " can write until the disk is reserved again",
-            )
-            with suppress(StateError):  # if this fails, the next start repeats the warning
-                self._store.save(document_name(disk), empty)
-        return kept
+    def open(self, disk: str) -> State:
+        """Like `load`, but also create the files, so that later changes need no free space."""
+        self._store.create(document_name(disk), self._document(disk, NOTHING))
+        return self.load(disk)
 
     async def save(self, disk: str, state: State) -> None:
         """See `ReservationStore.save`."""
@@ -149,10 +117,7 @@ class StoredReservations(KnownReservations):
 
 
 def encode_record(state: State) -> Document | None:
-    """Return the reservations in the form that a snapshot stores, or None if they are lost.
-
-    That form has no boot ID, so even reservations without APTPL can be restored after a reboot.
-    """
+    """Return the reservations in the form that a snapshot stores, or None if they are lost."""
     return None if state.lost else _encode(state)
 
 

@@ -253,18 +253,15 @@ class ServedDisks:
         made: dict[str, ServedDisk] = {}
 
         async def make(name: str) -> None:
-            make_one = partial(self.make, name, config, identities[name], is_server=True)
-            made[name] = await run_in_thread(make_one)
+            made[name] = await run_in_thread(partial(self.make, name, config, identities[name]))
 
         await for_each(names, make)
         return [made[name] for name in names]
 
-    def make(
-        self, name: str, config: Config, identity: Identity, *, is_server: bool = False
-    ) -> ServedDisk:
+    def make(self, name: str, config: Config, identity: Identity) -> ServedDisk:
         """Create a disk without opening it. Blocking. Raises StateError."""
         # Create the reservation files before a new image can use up the free space.
-        reserved = self._reservations.open(name, is_server=is_server)
+        reserved = self._reservations.open(name)
         disk = config.disks[name]
         store = AbsentStore(f"{disk.path}: is being opened")
         settings = settings_of(disk, store)

@@ -118,15 +118,9 @@ class StateRouter(StateStore):
         return document and _with_current_boot_id(document)
 
     def _load_moved(self, name: str) -> Document | None:
-        """Load a per-disk document from a state directory that may come from another machine.
-
-        It is saved again with this machine's boot ID, so that the next reboot is detected.
-        """
+        """Load a per-disk document from a state directory that may come from another machine."""
         document = self.local.load(name)
-        if document is None or document == (restarted := _with_current_boot_id(document)):
-            return document
-        self.local.save(name, restarted)
-        return restarted
+        return document and _with_current_boot_id(document)
 
     def create(self, name: str, document: Document) -> None:
         if name not in self._owners:
@@ -245,8 +239,7 @@ def _writable_images(config: Config) -> Iterator[ImageName]:
 def _with_current_boot_id(document: Document) -> Document:
     """Return a copy of the document with this machine's boot ID.
 
-    A failover then counts as a target restart, which keeps all reservations, and not as a power
-    loss.
+    A failover then counts as a target restart, which keeps PRGENERATION, and not as a power loss.
     """
     return {**document, "boot_id": read_boot_id()}
 

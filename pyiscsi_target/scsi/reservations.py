@@ -132,7 +132,7 @@ class State:
 
     - `registrations`: the reservation key of each registered nexus, never zero
     - `generation`: PRGENERATION, which counts the changes
-    - `aptpl`: whether all of this survives a loss of power
+    - `aptpl`: the APTPL bit, which is only reported, because the state always survives a power loss
     - `lost`: the stored state could not be read, so all access is denied (SPC-4 clause 5.13.5.3.2)
     """
 

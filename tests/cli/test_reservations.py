@@ -183,8 +183,8 @@ HELD = State(
 @pytest.mark.parametrize(
     ("state", "reserved_by", "expected"),
     [
-        (HELD, None, "q: Write Exclusive - Registrants Only, generation 7, does not survive"),
-        (State({HOLDER: 1}, aptpl=True), None, "q: not reserved, generation 0, survives"),
+        (HELD, None, "q: Write Exclusive - Registrants Only, generation 7\n"),
+        (State({HOLDER: 1}, aptpl=True), None, "q: not reserved, generation 0\n"),
         (State(), "iqn.x", "q: reserved by iqn.x (RESERVE)"),
         (State(lost=True), None, "q: reservations are lost"),
     ],

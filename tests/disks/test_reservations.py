@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, Session
+from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.disks.reservations import StoredReservations, document_name, read_boot_id
-from pyiscsi_target.log import fields_of
 from pyiscsi_target.scsi.reservations import (
     NOTHING,
     Reservation,
@@ -17,6 +17,7 @@ from pyiscsi_target.scsi.reservations import (
     ReservationType,
     State,
 )
+from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.storage.file.workers import Workers
@@ -65,17 +66,11 @@ async def test_server_restart_keeps_all_reservations(store, state):
     assert list(loaded.registrations) == list(state.registrations)
 
 
-@pytest.mark.parametrize("state", states(True))
-async def test_aptpl_reservations_survive_a_reboot(store, state):
+@pytest.mark.parametrize("state", [*states(True), *states(False)])
+async def test_reboot_keeps_all_reservations_and_resets_the_generation(store, state):
     await stored(store, "boot").save(DISK, state)
-    after = State(state.registrations, state.reservation, 0, aptpl=True)
+    after = State(state.registrations, state.reservation, 0, state.aptpl)
     assert stored(store, "another boot").load(DISK) == after
-
-
-@pytest.mark.parametrize("state", states(False))
-async def test_reservations_without_aptpl_are_cleared_by_a_reboot(store, state):
-    await stored(store, "boot").save(DISK, state)
-    assert stored(store, "another boot").load(DISK) == NOTHING
 
 
 async def test_saves_work_while_other_threads_hang(store):
@@ -93,35 +88,14 @@ async def test_saves_work_while_other_threads_hang(store):
             await hanging
 
 
-async def test_reservations_cleared_by_a_reboot_do_not_return(store):
-    """This holds across another restart, although loading does not rewrite the document."""
-    await stored(store, "first").save(DISK, State(KEYS, generation=3))
-    second = stored(store, "second")
-    assert second.load(DISK) == NOTHING
-    await second.save(DISK, State({ONE: 1}, generation=1))
-    assert stored(store, "second").load(DISK) == State({ONE: 1}, generation=1)
-
-
-async def test_server_logs_once_which_reservations_a_reboot_has_dropped(store, caplog):
-    disks = {"dropped": State(KEYS), "kept": State(KEYS, aptpl=True), "unused": State(generation=2)}
-    for name, state in disks.items():
-        await stored(store, "first").save(name, state)
-    stored(store, "first").open("dropped", is_server=True)
-    stored(store, "second").open("dropped")  # a command before the server starts
-    assert not caplog.messages
-    for _ in range(2):
-        second = stored(store, "second")
-        opened = [second.open(name, is_server=True) for name in disks]
-        assert opened == [NOTHING, disks["kept"], NOTHING]
-    assert caplog.messages == ["reservations_dropped"]
-    assert fields_of(caplog.records[0])["disk"] == "dropped"
-
-
-async def test_start_after_a_reboot_logs_the_dropped_reservations(store, tmp_path):
-    await stored(store, "an earlier boot").save("disk", State(KEYS))
+async def test_fenced_node_cannot_write_after_a_reboot(store, tmp_path):
+    reservation = Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, ONE)
+    await stored(store, "an earlier boot").save("disk", State({ONE: 1}, reservation))
     store.close()
     async with serving(config_of(tmp_path), tmp_path) as live:
-        assert len(live.events("reservations_dropped")) == 1
+        fenced = await live.log_in()
+        write = await fenced.command(write_16(0, 1), data=bytes(512))
+        assert write.status == Status.RESERVATION_CONFLICT
 
 
 def refuse_threads(patch, name):

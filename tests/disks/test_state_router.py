@@ -57,7 +57,7 @@ def machines(ceph, tmp_path):
 
 
 async def test_other_machine_takes_over_data_identity_and_reservations(machines):
-    """This holds without APTPL too, because hosts see a takeover as a target restart."""
+    """This includes PRGENERATION, because hosts see a takeover as a target restart."""
     async with machines.serving("one") as (_, session):
         await session.write(0, 0, b"here" * 128)
         names = await session.vital_product_data(0, 0x83)

@@ -57,7 +57,7 @@ UNIT = "/etc/systemd/system/pyiscsi-target.service"
 
 
 def test_a_power_cut_loses_nothing(tmp_path):
-    """Acknowledged writes, reservations (even without APTPL) and identifiers all survive."""
+    """Acknowledged writes, reservations and identifiers all survive."""
     libraries = tmp_path / "libraries"
     install_libraries(libraries)
     disks = tmp_path / "disks"

@@ -77,7 +77,7 @@ class ReservationReport(TypedDict):
     generation: int
     """the number of registration changes (PRgeneration)"""
     aptpl: bool
-    """whether the registrations survive a reboot of the server"""
+    """whether the initiators have set APTPL; registrations survive a reboot either way"""
     type: str | None
     """the type of the persistent reservation; null if there is none"""
     reserved_by: str | None

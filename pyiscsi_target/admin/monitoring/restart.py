@@ -70,16 +70,6 @@ def _reservations(disks: Sequence[DiskReport]) -> Iterator[str]:
             f"The reservations on {', '.join(old)} will be released when the server stops, because"
             " they are not persistent (SCSI-2 RESERVE)."
         )
-    lost = [
-        f'"{disk["name"]}"'
-        for disk in disks
-        if disk["reservations"]["registrations"] and not disk["reservations"]["aptpl"]
-    ]
-    if lost:
-        yield (
-            f"The reservations on {', '.join(lost)} will survive a restart of the service but not a"
-            " reboot, because the initiators did not set APTPL. A cluster recreates them."
-        )
 
 
 def _memory(disks: Sequence[DiskReport]) -> Iterator[str]:

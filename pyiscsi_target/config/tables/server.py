@@ -84,7 +84,7 @@ class ServerConfig(Section):
         default=False,
         description="Set this if the directory fails over between two servers, as with"
         " [DRBD](how-to/drbd.md). `write_cache` then defaults to `false`, so that a failover"
-        " loses no acknowledged write. Reservations also survive the failover.",
+        " loses no acknowledged write.",
     )
     ceph_conf: Local[Restarts[ConfigPath | None]] = Field(
         default=None,

@@ -166,16 +166,14 @@ async def test_plain_restore_keeps_the_reservations_and_suggests_the_option(tmp_
 
 
 @pytest.mark.slow
-async def test_reservations_without_aptpl_are_restored_after_a_reboot_without_a_server(
-    tmp_path, monkeypatch
-):
+async def test_reservations_are_restored_after_a_reboot_without_a_server(tmp_path, monkeypatch):
     cluster = Cluster(tmp_path)
     async with cluster.after_failover():
         pass
     await change(cluster.config, "disk", "snapshot", "offline", "data")
     monkeypatch.setattr(served, "read_boot_id", lambda: "the next boot")
     preview = await change(cluster.config, *RESET, "--dry-run")
-    assert preview["changes"][0]["details"][-1].endswith("taken from every other initiator")
+    assert preview["changes"][0]["details"][-1].endswith(f"taken from {RIVAL}")
     assert not (await change(cluster.config, *RESET))["warnings"]
     async with cluster.serving():
         assert cluster.unit.reservations.generation > 1  # which the saved nodes remember

@@ -116,7 +116,6 @@ const SENTENCES = {
     if (/^register/i.test(action)) return `${who} updated its registration key on disk "${disk}"`;
     return holder === by ? `${who} reserved disk "${disk}"` : `${who} released disk "${disk}"`;
   },
-  reservations_dropped: ({ disk }) => `The reboot of the server released the reservations of disk "${disk}", which were made without APTPL`,
   reservations_lost: ({ disk }) => `The reservations of disk "${disk}" are lost`,
   reservations_not_saved: ({ disk }) => `A reservation change on disk "${disk}" could not be saved`,
   resized: ({ disk, size_bytes: size }) => `Disk "${disk}" was resized to ${bytes(size)}`,
