@@ -74,6 +74,8 @@ def _risky_edits(running: Config, new: Config) -> Iterator[tuple[KeyPath, Edited
             yield table, EditedKey((*table, key))
         if new.disks[name].read_only and not disk.read_only:
             yield table, EditedKey((*table, "read_only"))
+        if new.disks[name].write_cache and not disk.write_cache:
+            yield table, EditedKey((*table, "write_cache"))
     if new.server.portals != running.server.portals:
         portals = EditedKey(("server", "portals"))
         yield portals.key, portals
