@@ -33,13 +33,12 @@ from ..admin.hosting.web_process import web_listeners
 from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
 from ..admin.monitoring.active_alerts import ActiveAlerts
-from ..admin.monitoring.alerts import microsoft_target
+from ..admin.monitoring.alerts import microsoft_target, stale_hosts
 from ..admin.monitoring.alerts import server as server_alerts
 from ..admin.monitoring.alerts.certificate import CertificateAlerts
 from ..admin.monitoring.alerts.destination_watch import DestinationWatch
 from ..admin.monitoring.alerts.hosts import HostAlerts
 from ..admin.monitoring.alerts.last_backups import LastBackups
-from ..admin.monitoring.alerts.lost_writes import LostWrites
 from ..admin.monitoring.alerts.redundancy import Redundancy
 from ..admin.monitoring.alerts.volumes import VolumeAlert
 from ..admin.monitoring.metrics import Sources, answer_metrics, sample_loop_lag
@@ -109,7 +108,6 @@ class Application:
     status: ServerStatus  # from `start` on
     _traces: Traces  # from `start` on
     _backups: LastBackups  # from `start` on
-    _lost_writes: LostWrites  # from `start` on
 
     def __init__(self, config: Config, base_dir: Path, file: Path | None = None) -> None:
         """Create the server's parts. Missing directories are created only inside `base_dir`.
@@ -188,7 +186,7 @@ class Application:
             "test_message": self.alerts.notifier.answer_test,
             "test_notification": self.alerts.notifier.answer_test_notification,
             "trace": lambda request: self._traces.answer(request),
-            "writes_checked": self._dismiss_lost_writes,
+            "writes_checked": self._clear_stale_host,
         }
         handlers["restore"] = partial(self._restore_snapshot, handlers["restore"])
         if self._file is not None:
@@ -232,9 +230,6 @@ class Application:
                     why_deferred = await self._ownership.open_disks(state)
                 await self._portals.wait_for_tentative(config.server.portals)
                 self._backups = await run_in_thread(partial(LastBackups, state.local))
-                self._lost_writes = await run_in_thread(
-                    partial(LostWrites, state.local, self._disks)
-                )
                 await self._history.start()
                 # Do not await from here on: once the port is open, a login must succeed.
                 self._begin_serving(state, require_disks=require_disks)
@@ -286,9 +281,7 @@ class Application:
         """Set up the status, the alerts and the metrics."""
         failover = self._ownership.failover
         gateway = None if failover is None else failover.gateway
-        self._host_alerts = HostAlerts(
-            self.running, self.connections, self._lost_writes, self.alerts.config_file
-        )
+        self._host_alerts = HostAlerts(self.running, self.connections, self.alerts.config_file)
         certificate = CertificateAlerts(self.running.config.server)
         self._background.start(certificate.run())
         self._background.start(self.alerts.secrets.run())
@@ -301,6 +294,7 @@ class Application:
             lambda file: server_alerts.of_deferred_keys(self.running.config, file),
             lambda _: microsoft_target.find(self.running.config),
             partial(server_alerts.of_gateways, gateway),
+            partial(stale_hosts.find, self._disks.hosts),
             lambda _: self._host_alerts.find(),
             self._redundancy.find,
             self._history.alerts,
@@ -335,7 +329,7 @@ class Application:
         )
         self._background.start(sample_loop_lag(self.status.measure))
         self._background.start(self.alerts.notifier.run())
-        self._background.start(self._lost_writes.run())
+        self._background.start(self._disks.hosts.run())
         self._background.start(self._history.run())
 
     def _begin_serving(self, state: StateRouter, *, require_disks: bool) -> None:
@@ -354,7 +348,7 @@ class Application:
     def _listen(self, tags: Sequence[int]) -> None:
         endpoints = self.running.config.server.portals
         self._portals.prepare(endpoints)
-        self.connections = Connections(self.running)
+        self.connections = Connections(self.running, self._disks.hosts)
         self.running.portals = self._portals.change(endpoints, tags, self.connections.accept)
 
     async def _start_control(self) -> None:
@@ -420,10 +414,13 @@ class Application:
             await self._history.dismiss_crashes()
         return {}
 
-    async def _dismiss_lost_writes(self, request: InitiatorRequest) -> Json:
-        """Clear an initiator's lost-writes alert. The response's `reported` says if it had one."""
-        self.alerts.notifier.dismissed.add(("writes_lost", request.initiator))
-        return {"reported": self._lost_writes.dismiss(request.initiator)}
+    async def _clear_stale_host(self, request: InitiatorRequest) -> Json:
+        """Let a stale host write to all of its disks again."""
+        for kind in stale_hosts.KINDS:
+            self.alerts.notifier.dismissed.add((kind, request.initiator))
+        self._disks.hosts.clear(request.initiator)
+        await self._disks.hosts.try_to_save()
+        return {}
 
     async def _dismiss_denied_login(self, request: InitiatorChangeRequest) -> Json:
         """Clear the denied logins of an `initiator`, and with them its alert."""
@@ -536,7 +533,6 @@ class Application:
         await self.connections.wait_until_ended(LOGOUT_GRACE_S)
         await self._background.close()
         await self._disks.close()
-        await self._lost_writes.end()
         if self._control.busy:
             log_event(_log, logging.WARNING, "waiting_for_control_request")
             await self._control.finished()

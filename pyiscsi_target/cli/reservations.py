@@ -11,7 +11,7 @@ import click
 from rich.console import Console
 
 from .. import log
-from ..admin.actions.context import ActionContext, Outcome
+from ..admin.actions.context import ActionContext
 from ..admin.actions.disks.reservations import (
     ClearLostReservations,
     ClearLostWrites,
@@ -47,7 +47,7 @@ from .common.results import result_as_json
     metavar="DISK|INITIATOR",
     shell_complete=completion.disks,
     help="For a DISK whose stored reservations are damaged, serve it without reservations, so that"
-    " every allowed initiator can write to it. For an INITIATOR, clear its lost-writes alert.",
+    " every allowed initiator can write to it. For a stale INITIATOR, let it write again.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation with --clear-lost.")
 @dry_run_option
@@ -64,8 +64,8 @@ def reservations(
     """
     if purged is not None and lost is not None:
         raise click.UsageError("--purge and --clear-lost cannot be used together")
-    if dry_run and purged is None:
-        raise click.UsageError("--dry-run can only be used with --purge")
+    if dry_run and purged is None and lost is None:
+        raise click.UsageError("--dry-run can only be used with --purge or --clear-lost")
     loaded = load_config(config)
     log.configure("kv", logging.WARNING)  # damaged files are reported in the log
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
@@ -81,8 +81,15 @@ def reservations(
                 return
         with result_as_json(as_json and dry_run, config, dry_run=dry_run):
             run_action(purge, context)
+    elif lost is not None and dry_run:
+        with result_as_json(as_json, config, dry_run=True):
+            run_action(_clear_lost_action(loaded, lost), context)
     elif lost is not None:
-        outcome = _clear_lost(context, loaded, lost, asks=not yes)
+        action = _clear_lost_action(loaded, lost)
+        if isinstance(action, ClearLostReservations) and not yes:
+            action.run(replace(context, dry_run=True, inform=lambda _, text: echo(text, err=True)))
+            click.confirm("Continue without reservations?", abort=True, err=True)
+        outcome = action.run(context)
         if as_json:
             echo_json(outcome.result)
         else:
@@ -95,16 +102,12 @@ def reservations(
             print_reservations(disks, running, Console())
 
 
-def _clear_lost(context: ActionContext, config: Config, name: str, *, asks: bool) -> Outcome:
-    """Clear the lost-writes alert if `name` is an initiator, or else a disk's lost reservations."""
+def _clear_lost_action(config: Config, name: str) -> ClearLostWrites | ClearLostReservations:
+    """Return the action for a stale host if `name` is one, or else that for a disk."""
     writes = ClearLostWrites.model_construct(initiator=name)
-    if name and name not in config.disks and writes.alerted(config):
-        return writes.run(context)
-    action = ClearLostReservations.model_construct(disk=name)
-    if asks:
-        action.run(replace(context, dry_run=True, inform=lambda _, text: echo(text, err=True)))
-        click.confirm("Continue without reservations?", abort=True, err=True)
-    return action.run(context)
+    if name and name not in config.disks and writes.stale_host(config):
+        return writes
+    return ClearLostReservations.model_construct(disk=name)
 
 
 # Print

@@ -92,6 +92,8 @@ class DiskPlan:
     """The reopened disks that were closed because they are offline. A rollback closes them."""
 
     # What the operator is warned of
+    with_other_file: tuple[ServedDisk, ...]
+    """The `exchanged` disks that get another path, or whose working file has been replaced."""
     abandoned: tuple[ServedDisk, ...]
     """The removed disks whose image or parent was moved, replaced, deleted or disconnected."""
     superseded: tuple[ServedDisk, ...]
@@ -172,6 +174,9 @@ def plan_disk_changes(
         to_expand=tuple(disk for disk in kept if disk.was_extended or _is_too_small(disk)),
         new_files=frozenset(new_files),
         exchanged=tuple(exchanged),
+        with_other_file=tuple(
+            disk for disk in exchanged if _gets_other_file(disk, config.disks[disk.name])
+        ),
         opened_from_offline=tuple(opened_from_offline),
         abandoned=tuple(disk for disk in removed if disk.is_file_lost),
         superseded=tuple(disk for disk in reopened if _has_only_current_copy(disk)),
@@ -195,6 +200,12 @@ def _gets_new_file(disk: ServedDisk, reopening: _Reopening) -> bool:
     if reopening is _Reopening.OPEN_OFFLINE:  # an offline disk has no open file
         return False
     return disk.is_replaced or disk.has_failed
+
+
+def _gets_other_file(disk: ServedDisk, after: DiskConfig) -> bool:
+    if disk.config.path != after.path:
+        return True
+    return disk.is_replaced and not disk.has_failed  # a drive that returns has the same files
 
 
 def _has_only_current_copy(disk: ServedDisk) -> bool:

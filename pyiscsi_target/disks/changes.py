@@ -117,6 +117,8 @@ class DiskChanges:
         self.plan = plan
         self._config = plan.config
         self.names = plan.affected_names()
+        # The disks that get another path or file, with the files that they have open now
+        self._old_files = {disk: disk.backend.files.ids for disk in plan.with_other_file}
         # What the preparation has produced
         self._identities: dict[str, Identity] = {}
         self._added: list[ServedDisk] = []
@@ -144,7 +146,10 @@ class DiskChanges:
 
         Raises StorageError and StateError.
         """
+        self._ping = await self._disks.ping(disk.name for disk in self._old_files)
         async with AsyncExitStack() as held:
+            if self._old_files:
+                held.push_async_callback(self._disks.hosts.try_to_save)
             await held.enter_async_context(self._locks)
             try:
                 await self._prepare(held)
@@ -250,7 +255,7 @@ class DiskChanges:
         may_stay_missing = {disk for disk in reopened if self._is_moved_while_not_ready(disk)}
         for disk in closing:
             if disk in self.plan.failed:
-                self._disks.note_lost_writes(disk)
+                disk.lose_writes()
             elif disk.unit.store.is_ready and disk.name not in self.plan.new_files:
                 self._closed_bytes[disk] = disk.unit.store.size_bytes
             elif await run_in_thread(RestoreMarker(disk.backend).exists):
@@ -315,6 +320,8 @@ class DiskChanges:
             if is_released(disk):
                 continue
             if disk.name in self.plan.new_files:  # the old file cannot be opened again
+                if disk not in self.plan.failed:
+                    self._disks.hosts.mark_replaced(disk.unit, self._ping)
                 disk.unit.content_replaced()
             with suppress(Exception):  # already logged
                 await disk.open_as_before(self._locks, self._closed_bytes.get(disk))
@@ -349,6 +356,10 @@ class DiskChanges:
             self._disks.add(disk)
         for disk in (*plan.changed_online, *plan.reopened):
             self._change_revision(disk)
+        for disk, old_files in self._old_files.items():
+            if not old_files or old_files != disk.backend.files.ids:  # it was not just renamed
+                self._disks.hosts.mark_replaced(disk.unit, self._ping)
+                disk.unit.content_replaced()
         exchanged = set(plan.exchanged)
         for disk in plan.reopened:
             disk.unit.identity = self._identities[disk.name]

@@ -8,7 +8,7 @@ failure. When it succeeds, a unit attention (28h/00h) reports that the medium ma
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -33,6 +33,7 @@ from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
 from ..storage.space import Reserves
 from ..storage.unavailable import AbsentStore
+from ..storage.vhdx.disk import VhdxDisk
 from ..util.errors import remedies_of
 from ..util.remedy import Remedy
 from ..util.tasks import STOP, periodically, uninterrupted
@@ -66,8 +67,14 @@ class ServedDisk:
     """One disk: its config, backend, store and logical unit."""
 
     def __init__(
-        self, config: DiskConfig, unit: LogicalUnit, backend: Backend, full_config: Config
+        self,
+        config: DiskConfig,
+        unit: LogicalUnit,
+        backend: Backend,
+        full_config: Config,
+        save_hosts: Callable[[], Awaitable[bool]],
     ) -> None:
+        self._save_hosts = save_hosts
         self.name = unit.name
         self.unit = unit
         self.backend = backend
@@ -183,16 +190,33 @@ class ServedDisk:
         )
         store = await self.tracker.open(self.backend, opening)
         self.store = store
+        await self._notice_lost_writes(store)
         self.backend.configure_store(store)  # the config may have changed meanwhile
         set_drive(self, self.backend.drive)
         self._record_probe(ProbeResult(store.size_bytes))
         self.unit.take_store(self.tracker.attach(store), settings_of(self.config, store))
         # Only files and block devices use the page cache, and an overlay is never flushed.
-        if self.path is not None and not store.capabilities.volatile:
+        has_page_cache = self.path is not None and not store.capabilities.volatile
+        self.unit.stale_hosts.opened(has_page_cache=has_page_cache)
+        if has_page_cache:
             self.unit.tasks.write_back.start(self.unit.flush_in_background)
         if self.why_not_ready is not None:
             self.why_not_ready = self.missing_parent = None
             log_event(_log, logging.WARNING, "disk_back", disk=self.name)
+
+    async def _notice_lost_writes(self, store: BackingStore) -> None:
+        """Make the writers stale if the last store has failed, or a journal shows a loss."""
+        if self.unit.stale_hosts.has_failed:
+            self.lose_writes()
+        image = next(image_chain(store), None)
+        if isinstance(image, VhdxDisk) and image.has_lost_writes and not image.file.read_only:
+            self.lose_writes()
+            if await self._save_hosts():  # until then, the journal is the only evidence
+                await image.forget_lost_writes()
+
+    def lose_writes(self) -> None:
+        """Make the hosts stale whose acknowledged writes may have been only in the cache."""
+        self.unit.stale_hosts.lose_writes(self.unit.attentions.nexuses)
 
     def mark_not_ready(self, error: Exception) -> None:
         """Fail all commands from now on. Each distinct reason is logged once."""
@@ -551,16 +575,23 @@ class ServedDisk:
 
     async def close(self) -> None:
         """Flush and close the store, logging any error. Idempotent."""
+        is_intact, hosts = not self.has_failed, self.unit.stale_hosts
         store, self.store = self.store, None
         set_drive(self, None)
         self.unit.ranges.tokens.revoke_all()
         if store is not None:
+            writers = set(hosts.writers)
             await self.unit.tasks.write_back.stop()
             try:
                 async with self._closing(store):
                     await self.tracker.close(self.backend, store)
             except (StorageError, OSError) as error:
                 log_event(_log, logging.ERROR, "disk_close_failed", disk=self.name, reason=error)
+                is_intact = False
+            if is_intact and not hosts.has_failed:
+                hosts.drop_writers(writers)
+            elif writers:
+                self.lose_writes()
             await self._unlock_copies()
 
 

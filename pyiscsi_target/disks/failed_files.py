@@ -1,6 +1,6 @@
 """Reopens a disk whose open file no longer works, as after its drive was unplugged.
 
-The disk's unflushed writes are lost, so initiators must check their file systems. The disk is
+The disk's unflushed writes are lost, so the hosts that have sent them become stale. The disk is
 therefore reopened only on request. This is not part of a reload's transaction, because there is
 nothing to roll back to.
 """
@@ -39,7 +39,7 @@ async def reopen_failed(disks: ServedDisks, disk: ServedDisk) -> None:
         async with disk.unit.tasks.quiesce():
             disk.mark_not_ready(StorageError(StorageFault.GONE, f"{disk.path}: is being reopened"))
             disk.unit.content_replaced()
-            disks.note_lost_writes(disk)
+            disk.lose_writes()
             await asyncio.wait([disks.run_in_background(disk.close())], timeout=TIMEOUT_S)
             await disk.open_now()
     except TimeoutError:

@@ -6,7 +6,7 @@ disks are opened concurrently, and slow ones do not delay the others.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from math import inf
@@ -29,6 +29,7 @@ from ..util.threads import run_in_thread
 from .adoption import adopt_identity
 from .backend import FindBackup, backend_of
 from .disk import ServedDisk, settings_of
+from .host_record import HostRecord
 from .identity.document import Records, load_records, parse_record
 from .identity.identities import (
     confirm_identities,
@@ -36,11 +37,12 @@ from .identity.identities import (
     record_absent_disks,
     store_cache_off_by,
 )
-from .identity.records import DiskRecords, warn_of_unsaved_record
+from .identity.records import DiskRecords, state_errors, warn_of_unsaved_record
 from .identity.rollback import roll_back_records
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
+from .ping import Ping
 from .renaming import clear_reservations, release_name
 from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter
@@ -70,9 +72,7 @@ class ServedDisks:
         self.by_name: dict[str, ServedDisk] = {}
         self.units: dict[str, LogicalUnit] = {}
         self.removed: list[ServedDisk] = []  # no longer served, but not closed yet
-        # Initiators that may have lost cached writes, and have no alert yet. See
-        # `note_lost_writes`.
-        self.lost_writers: set[str] = set()
+        self.hosts = HostRecord()
         self.locks = OperationLocks()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._is_probe_deferred = False  # a probe is due when the current batch ends
@@ -192,6 +192,8 @@ class ServedDisks:
         identities = identities_of(config.disks, self._state)
         records = load_records(self._state)  # load them once, not in `make` for each disk
         self._cache_off_by = {name: record.cache_off_by for name, record in records.items()}
+        self._seeds = {name: record.seed for name, record in records.items()}
+        self.hosts.load(self._state)
         return identities
 
     def stored_records(self, config: Config) -> Records:
@@ -217,11 +219,14 @@ class ServedDisks:
         identities = await run_in_thread(partial(confirm_identities, disks, self._state, former))
         for name, keys in former.items():
             await change_cache_off_by(self.units[name], add=parse_record(name, keys).cache_off_by)
+            if keys:
+                self.hosts.change_seed(self.units[name], parse_record(name, keys).seed)
             if (unit := self.units[name]).identity != identities[name]:
                 unit.identity = identities[name]
                 unit.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
                 wwn = unit.identity.logical_unit_name
                 log_event(_log, logging.WARNING, "identity_restored", disk=name, wwn=wwn)
+        await self.hosts.try_to_save()
 
     async def release_name(self, name: str, *, keeps_identity: bool = False) -> None:
         """Free the name of a former disk for a new one. Raises ExpectedError."""
@@ -236,6 +241,8 @@ class ServedDisks:
     ) -> None:
         """Free a name for a disk that is being restored, and store its state. See `adoption`."""
         taken = self._names_other_than(name)
+        self.hosts.mark_restored(parse_record(name, identity).seed)
+        await self.hosts.save_before_restore()
         await run_in_thread(partial(adopt_identity, self._state, name, taken, identity, documents))
 
     def _names_other_than(self, name: str) -> set[str]:
@@ -268,24 +275,36 @@ class ServedDisks:
         unit = LogicalUnit(name, store, identity, settings, self._reservations, reserved)
         unit.mode.keep_cache_off(self._cache_off_by.get(name, frozenset()))  # empty in a dry run
         unit.mode.save_cache_off_by = partial(store_cache_off_by, self._state, name)
+        unit.stale_hosts = self.hosts.of_disk(self._seeds.get(name, ""))
         changed = partial(self._request_probe, name)
         backend = backend_of(disk)(name, self._records, self._base_dir, changed, self._backup_with)
-        return ServedDisk(disk, unit, backend, config)
+        return ServedDisk(disk, unit, backend, config, self.hosts.try_to_save)
 
     def add(self, disk: ServedDisk) -> None:
         self.by_name[disk.name], self.units[disk.name] = disk, disk.unit
+        self.hosts.serve(disk.unit)
 
     def remove(self, disk: ServedDisk) -> None:
         """Stop serving a disk. It stays open, unthrottled, for its outstanding commands."""
         del self.by_name[disk.name], self.units[disk.name]
         disk.unit.rate_limits.change(None, None, of_initiators=False)
+        self.hosts.stop_serving(disk.unit)
         self.removed.append(disk)
 
-    def note_lost_writes(self, disk: ServedDisk) -> None:
-        """Record that the initiators of a disk may have lost what was in its write cache."""
-        unit = disk.unit
-        if unit.mode.write_cache_enabled and not unit.read_only:
-            self.lost_writers.update(unit.hosts)
+    async def ping(self, names: Iterable[str]) -> Ping:
+        """Find out which hosts of these disks are away, before their content is replaced."""
+        ping = Ping(self.units[name] for name in names)
+        await ping.wait()
+        return ping
+
+    async def mark_replaced(self, name: str, ping: Ping) -> None:
+        """Make hosts stale durably, just before a disk's content is replaced.
+
+        Raises StorageError.
+        """
+        self.hosts.mark_replaced(self.units[name], ping)
+        with state_errors():
+            await self.hosts.save_before_restore()
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run background work on disks, such as closing removed ones. `close` waits for it."""
@@ -362,4 +381,5 @@ class ServedDisks:
                 )
             timeout_s = REMINDER_S
         await asyncio.gather(*closing, *self._background)
+        await self.hosts.close()
         self._reservation_workers.end_threads()

@@ -141,6 +141,22 @@ class StateRouter(StateStore):
                 for location in self._all():
                     _save_changed(location, name, document)
 
+    def load_copies(self, name: str) -> list[Document]:
+        """Return the copies of a document in all locations, which may differ. See `save_copies`."""
+        return [*filter(None, (location.load(name) for location in self._all()))]
+
+    def save_copies(self, name: str, document: Document) -> None:
+        """Save a document in the state directory and, if another server can take over, in Ceph.
+
+        Unlike with `save`, a server that also has image files never waits for Ceph.
+        """
+        for location in self._all() if self.has_only_ceph_disks else [self.local]:
+            location.save(name, document)
+
+    @property
+    def has_only_ceph_disks(self) -> bool:
+        return self.is_shared and all(self._locations.values())
+
     @property
     def is_shared(self) -> bool:
         """Whether any disk is in Ceph."""

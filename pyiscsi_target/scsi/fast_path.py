@@ -152,6 +152,8 @@ class FastPath:
             or nexus.in_doubt
             # A pending unit attention must be reported instead of running the command.
             or nexus in lu.attentions.pending
+            # The host is stale, so its write must fail, and its read may show a fresh start.
+            or nexus.initiator_name in lu.stale_hosts.causes
             # A reservation forbids this access, or the reservations are lost. The first two
             # conditions only avoid the cost of calling `_is_forbidden`.
             or (
@@ -173,6 +175,8 @@ class FastPath:
                 return None  # the slow path rejects the write with DATA PROTECT
             else:
                 durable, outcome = flags == FUA or not lu.mode.write_cache_enabled, b""
+                if not (durable or nexus in lu.stale_hosts.caching):
+                    return None  # the slow path has the host recorded as a writer
                 write_back = lu.tasks.write_back
                 is_limited = not durable and length >= write_back.min_bytes
                 if is_limited and not write_back.has_room:

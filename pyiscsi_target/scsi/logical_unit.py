@@ -39,8 +39,9 @@ from .scheduling.slow_path import Reason
 from .scheduling.task_set import IO_IN_PROGRESS, TaskSet
 from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_present
 from .settings import DiskSettings
+from .stale_hosts import StaleHosts
 from .storage_failures import not_ready, sense_of
-from .task import Nexus, Result, Task, TaskAborted
+from .task import Nexus, Result, Task, TaskAborted, TaskState
 from .unit_attention import UnitAttentions
 
 logger = logging.getLogger(__name__)
@@ -80,6 +81,7 @@ class LogicalUnit:
         self.faults = Faults(self.tasks)
         self.rate_limits = RateLimits(self.slow_path)
         self.ranges = RangeLocks(self.tasks)
+        self.stale_hosts = StaleHosts()
         self._ejected = False
         self.space_is_low = False
         self.target_ports: tuple[int, ...] = ()
@@ -99,7 +101,6 @@ class LogicalUnit:
         self.settings = settings
         self.block_size = settings.block_size
         self.maximum_transfer_blocks = limits.MAXIMUM_TRANSFER_LENGTH_BYTES // self.block_size
-        self.inline_read_blocks = limits.INLINE_READ_MAX_BYTES // self.block_size
         self.read_only = settings.read_only or store.capabilities.read_only
         self.thin = settings.thin and store.capabilities.is_thin
         self.anchors = self.thin and store.capabilities.anchors
@@ -119,6 +120,8 @@ class LogicalUnit:
         if store is not self.store or settings != before:
             self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
+        if returns:
+            self.stale_hosts.came_online(is_paused=self.tasks.quiesces > 0)
         # If an ejected disk stops being removable, load it now, because initiators no longer can.
         loads = self._ejected and not settings.removable
         if loads:
@@ -139,9 +142,19 @@ class LogicalUnit:
         with an error that initiators do not retry.
         """
         self.tasks.outdate()
+        self.note_waiting_writes()
+        if self.store.is_ready:
+            self.stale_hosts.came_online(is_paused=False)
         self.ranges.tokens.revoke_all()
         asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
         self.attentions.establish_for_others(asc)
+
+    def note_waiting_writes(self) -> None:
+        """Count the writes that are queued or receiving data as rejected, for `stale_hosts`."""
+        for task in self.tasks.alive():
+            is_queued_write = task.state is TaskState.QUEUED and task.row.writes
+            if is_queued_write or task.state is TaskState.RECEIVING:
+                self.stale_hosts.write_rejected(task.nexus)
 
     def revoke(self, nexus: Nexus) -> None:
         """Revoke a nexus's access to the disk, so that another host can be given it immediately.
@@ -197,7 +210,7 @@ class LogicalUnit:
 
     def storage_failure(self, error: StorageError, *, writing: bool) -> ScsiError:
         """Count and log a failed read or write of the store, and return its sense data."""
-        self.monitor.store_failed(error, writing=writing)
+        self._store_failed(error, writing=writing)
         sense_key, asc = sense_of(error.fault, writing=writing)
         information = None
         if sense_key is SenseKey.MEDIUM_ERROR and error.offset_bytes is not None:
@@ -210,8 +223,29 @@ class LogicalUnit:
             try:
                 await self.store.write_back()
             except StorageError as error:
-                self.monitor.store_failed(error, writing=True)
+                self._store_failed(error, writing=True)
                 raise
+
+    async def flush_for_idle_writers(self) -> None:
+        """End a period of `stale_hosts`, and flush so that its idle writers can lose nothing."""
+        writes = (task for task in self.tasks.running() if task.row.writes)
+        idle = self.stale_hosts.begin_period(task.nexus.initiator_name for task in writes)
+
+        async def flush() -> None:
+            try:
+                await self.store.flush()
+            except StorageError as error:
+                self._store_failed(error, writing=True)
+                raise
+            self.stale_hosts.flushed(idle)
+
+        if idle and self.store.is_ready and not self.stale_hosts.has_failed:
+            await self.tasks.write_back.run_flush(flush)
+
+    def _store_failed(self, error: StorageError, *, writing: bool) -> None:
+        self.monitor.store_failed(error, writing=writing)
+        if error.is_permanent:
+            self.stale_hosts.sync_failed()
 
     # Readiness
 
@@ -253,6 +287,7 @@ class LogicalUnit:
     def detach(self, nexus: Nexus) -> None:
         """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
         self.attentions.detach(nexus)
+        self.stale_hosts.detach(nexus)
         self.prevented_by.discard(nexus)
         if self.reserved_by is nexus:
             self.reserved_by = None

@@ -99,6 +99,8 @@ class CommandInfo(Protocol):
     """What scheduling needs to know about a command. `commands.row.CommandRow` documents it."""
 
     @property
+    def key(self) -> tuple[int, int]: ...
+    @property
     def writes(self) -> bool: ...
     @property
     def is_persistent_reserve(self) -> bool: ...
@@ -128,6 +130,7 @@ class Nexus:
 
     __slots__ = (
         "copies",
+        "fresh_start_commands",
         "in_doubt",
         "initiator_name",
         "initiator_port_name",
@@ -166,6 +169,8 @@ class Nexus:
         self.transport: Transport | None = None
         # The validator borrows a host's initiator name, so reports must not count it as that host.
         self.is_validator = False
+        # The commands that end a host's staleness in this session (`stale_hosts`)
+        self.fresh_start_commands: frozenset[tuple[int, int]] = frozenset()
 
     @property
     def is_live_host(self) -> bool:

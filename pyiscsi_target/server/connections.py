@@ -14,6 +14,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Set
 
+from ..disks.host_record import HostRecord
 from ..iscsi.constants import LoginStatus
 from ..iscsi.framing import RECEIVE_BUFFER_LENGTH, BufferPool
 from ..iscsi.target.connection import TargetConnection
@@ -121,7 +122,7 @@ class ConnectionLimits:
 class Connections:
     """All connections (a `ConnectionOwner`)."""
 
-    def __init__(self, running: RunningConfig) -> None:
+    def __init__(self, running: RunningConfig, hosts: HostRecord) -> None:
         self._running = running
         self.open: set[Connection] = set()
         self._one_ended = asyncio.Event()
@@ -138,7 +139,7 @@ class Connections:
         keep_heap()
         self._receive_buffers = BufferPool(RECEIVE_BUFFER_LENGTH)
         self._arenas = BufferPool(ARENA_LENGTH, ARENAS_KEPT)
-        self.sessions = SessionRegistry(running)
+        self.sessions = SessionRegistry(running, hosts)
         self._held_logins = DeferredLogins()
         self._cut_cables: dict[str, CutCable] = {}  # by initiator
         self.logins: Counter[str] = Counter()  # by result

@@ -7,12 +7,15 @@ import asyncio
 import time
 from collections import Counter
 from dataclasses import dataclass, field
+from functools import partial
 
 from ..config.model import TargetConfig
+from ..disks.host_record import HostRecord, MayGet
 from ..iscsi.constants import LoginStatus
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginResult
 from ..iscsi.target.session import TargetSession
 from ..scsi.logical_unit import MappedNexus
+from ..scsi.stale_hosts import fresh_start_commands
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Task
 from .close_reason import CloseReason
@@ -140,6 +143,7 @@ class SessionRegistry:
     """The open sessions by TSIH and by key."""
 
     running: RunningConfig
+    hosts: HostRecord
     by_tsih: dict[int, Session] = field(default_factory=dict)
     by_key: dict[SessionKey, Session] = field(default_factory=dict)
     _last_tsih: int = 0
@@ -233,7 +237,7 @@ class SessionRegistry:
         luns = self.running.luns_for(name, login_result.initiator_name, address)
         if kept is not None and kept.device is not None and kept.nexus is not None:
             if luns != kept.nexus.luns:  # a reload has just changed the LUNs
-                kept.device.detach(kept.nexus, lost=True)
+                self._detach(kept)
                 raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its LUNs have changed")
             session.device, session.nexus = kept.device, kept.nexus
             session.nexus.transport = session
@@ -257,7 +261,19 @@ class SessionRegistry:
         )
         session.nexus.transport = session
         session.nexus.is_validator = session.connection.peer.is_validator
+        if not session.nexus.is_validator:
+            commands = fresh_start_commands(login_result.isid, login_result.cmd_sn)
+            session.nexus.fresh_start_commands = commands
+            self.hosts.logged_in(session.nexus, name, self._may_get(name, session.nexus))
         session.device.attach(session.nexus)
+
+    def luns_changed(self, nexus: MappedNexus, target: str) -> None:
+        """Remember the LUNs that a reload has given to a session that stays open."""
+        if not nexus.is_validator:
+            self.hosts.remember_luns(nexus, target, self._may_get(target, nexus))
+
+    def _may_get(self, target: str, nexus: MappedNexus) -> MayGet:
+        return partial(self.running.targets.may_get, target, nexus.initiator_name)
 
     def close(self, session: Session, *, nexus_lost: bool) -> None:
         """Remove a session whose connection has closed, and abort its tasks.
@@ -270,8 +286,17 @@ class SessionRegistry:
         if session.device is None or session.nexus is None:
             return
         if nexus_lost:
-            session.device.detach(session.nexus, lost=True)
+            self._detach(session)
         else:
             luns = [command.lun for command in session.protocol.commands.values()]
             session.device.abort_tasks(session.nexus, luns)
         session.nexus.transport = None  # breaks a reference cycle
+
+    def _detach(self, session: Session) -> None:
+        assert session.device is not None
+        assert session.nexus is not None
+        session.device.detach(session.nexus, lost=True)
+        if not session.nexus.is_validator:
+            # Linux obeys a request to log out with its file systems mounted.
+            has_left = session.protocol.has_logged_out and not session.protocol.was_asked_to_log_out
+            self.hosts.session_ended(session.nexus, has_logged_out=has_left)

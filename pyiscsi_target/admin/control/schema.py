@@ -125,6 +125,8 @@ class DiskReport(Activity):
     """whether writes are acknowledged before they are durable (WCE)"""
     write_cache_off_by: list[str]
     """the initiators that have turned the write cache off"""
+    stale_hosts: list[str]
+    """the [stale hosts](reference/reservations.md#stale-hosts), which cannot write to it"""
     has_disc: bool | None
     """whether a DVD drive has a disc that no initiator has ejected; null for other disks"""
     locked_by: list[str]

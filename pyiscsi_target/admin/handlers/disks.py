@@ -239,9 +239,11 @@ class DiskRequests:
 
             if is_dry:
                 return {**response, "users": initiators_of(unit), "harmful": harmful()}
+            ping = await self._disks.ping([disk.name])
             async with quiesced(self._disks, [disk.name] if device.replaces_open else []):
                 if reasons := harmful():
                     raise ControlError(reasons[0])
+                await self._disks.mark_replaced(disk.name, ping)
                 await disk.accept_device(device)
         except StorageError as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error

@@ -39,7 +39,7 @@ from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.messages import THEN_CONNECTED
-from ..control.requests import RestoreDiskRequest
+from ..control.requests import DiskRequest, RestoreDiskRequest
 from ..control.responses import RestoreDiskResponse
 from ..control.streams import StreamingResponse
 from .snapshots import initiators_of, reserved_by, unknown_disk
@@ -58,7 +58,10 @@ class RestoreRequests:
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
-        self.handlers: dict[str, Handler] = {"restore_disk": self._restore}
+        self.handlers: dict[str, Handler] = {
+            "restore_disk": self._restore,
+            "mark_replaced": self._mark_replaced,
+        }
 
     async def _restore(self, request: RestoreDiskRequest) -> Json:
         """Overwrite a disk, and expand it if necessary. A dry run reports who uses the disk."""
@@ -66,10 +69,20 @@ class RestoreRequests:
             raise unknown_disk(request.disk, self._disks.by_name)
         try:
             if request.new_image is not None and not request.dry_run:
-                return await _replace_image(disk, request, request.new_image)
-            return await _begin(disk, request, await self._room_for(disk))
+                return await _replace_image(self._disks, disk, request, request.new_image)
+            return await _begin(self._disks, disk, request, await self._room_for(disk))
         except StorageError as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error
+
+    async def _mark_replaced(self, request: DiskRequest) -> Json:
+        """Make hosts stale before the client puts a restored image at the disk's path."""
+        if request.disk in self._disks.by_name:
+            ping = await self._disks.ping([request.disk])
+            try:
+                await self._disks.mark_replaced(request.disk, ping)
+            except StorageError as error:
+                raise ControlError(f'disk "{request.disk}": {error}') from error
+        return {}
 
     async def _room_for(self, disk: ServedDisk) -> Room | None:
         """Return the space that a restore of the disk may use, or None if it is not a file.
@@ -85,7 +98,9 @@ class RestoreRequests:
         return Room(SpacePlan(disk.path, "the restore", limited), is_allocated)
 
 
-async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | None) -> Json:
+async def _begin(
+    disks: ServedDisks, disk: ServedDisk, request: RestoreDiskRequest, room: Room | None
+) -> Json:
     lost = await run_in_thread(partial(require_known_files, disk))
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
@@ -109,10 +124,12 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
     if request.estimate:
         return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
     fixed_space = await disk.fixed_space(room.plan.reserves if room else None)
+    ping = await disks.ping([disk.name])
     try:
         async with disk.unit.tasks.quiesce():
             if reason := _why_not_restorable(disk, request):
                 raise ControlError(reason)
+            await disks.mark_replaced(disk.name, ping)
             store = await _take_offline(disk, request.size_bytes)
     except TimeoutError:
         raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
@@ -120,7 +137,9 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
     return _Restore(response, disk, store, room, fixed_space)
 
 
-async def _replace_image(disk: ServedDisk, request: RestoreDiskRequest, name: str) -> Json:
+async def _replace_image(
+    disks: ServedDisks, disk: ServedDisk, request: RestoreDiskRequest, name: str
+) -> Json:
     """Serve the standalone image with this name instead of the disk's chain."""
     image = await run_in_thread(partial(exchangeable_image, disk, keeps_content=False))
     if image is None or not name.startswith(TEMPORARY_PREFIX) or name != Path(name).name:
@@ -135,10 +154,12 @@ async def _replace_image(disk: ServedDisk, request: RestoreDiskRequest, name: st
             sync_directory(image.parent)
         RestoreMarker(disk.backend).clear()
 
+    ping = await disks.ping([disk.name])
     try:
         async with disk.unit.tasks.quiesce():
             if reason := _why_not_restorable(disk, request):
                 raise ControlError(reason)
+            await disks.mark_replaced(disk.name, ping)
             try:
                 await disk.exchange(replace)
             finally:

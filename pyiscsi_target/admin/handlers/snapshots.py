@@ -18,6 +18,7 @@ from typing import TypeVar
 from ...config.model import Config
 from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
+from ...disks.ping import Ping
 from ...disks.reopening import exchangeable_image
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
@@ -65,7 +66,6 @@ SILENT_S = 6.0
 # The ping and its timeout can each be up to a second late, because they are checked once a second.
 _TIMER_DELAY_S = 2
 PING_WAIT_S = 1.0  # a running host responds within milliseconds
-_PING_POLL_S = 0.01
 _EARLY_FLUSH_FACTOR = 4  # the flush before a pause may take this many times as long as the pause
 # How often to try quiescing the slow disks first. One attempt may not be enough, because another
 # disk can begin a long command during the wait for a slow disk.
@@ -88,7 +88,9 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
         async with disks.changing_together(() if request.dry_run else request.disks):
-            response = await change_snapshots(_ServedImages(disks, others), change, request)
+            resumes_hosts = change is RESTORE and request.with_reservations
+            images = _ServedImages(disks, others, resumes_hosts=resumes_hosts)
+            response = await change_snapshots(images, change, request)
         if not request.dry_run:
             names = ", ".join(response.disks)
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
@@ -108,32 +110,15 @@ async def _ping_sessions(disks: ServedDisks, request: PingSessionsRequest) -> Js
     for name in request.disks:
         if name not in disks.by_name:
             raise unknown_disk(name, disks.by_name)
-    has_responded = await _ping(disks, request.disks)
+    ping = Ping(disks.units[name] for name in request.disks)
+    await ping.wait(PING_WAIT_S)
+    has_responded = any(map(ping.has_responded, ping.nexuses()))
     response: Json = {"initiators": [], "has_responded": has_responded}
     if nexuses := _nexuses_of(disks, request.disks):
         response["initiators"] = sorted(set(map(reported_name, nexuses)))
         response["silent_s"] = silent_s = shortest_silence_s(nexuses)
         response["closes_in_s"] = _closes_in_s(disks, silent_s)
     return response
-
-
-async def _ping(disks: ServedDisks, names: Sequence[str]) -> bool:
-    """Ping the sessions of the disks, and return whether anything arrives on one of them."""
-    loop = asyncio.get_running_loop()
-    pinged_at_s = loop.time()
-    for nexus in _nexuses_of(disks, names):
-        if nexus.transport is not None:
-            nexus.transport.probe()
-    while _may_respond(_nexuses_of(disks, names)):
-        await asyncio.sleep(_PING_POLL_S)
-        nexuses = _nexuses_of(disks, names)
-        silent_s = shortest_silence_s(nexuses)
-        waited_s = loop.time() - pinged_at_s
-        if nexuses and silent_s <= waited_s:
-            return True
-        if waited_s > PING_WAIT_S:
-            break
-    return False
 
 
 def _nexuses_of(disks: ServedDisks, names: Iterable[str]) -> set[Nexus]:
@@ -168,7 +153,12 @@ def _silence_advice(disks: ServedDisks, names: Sequence[str]) -> str | None:
 class _ServedImages:
     """Implements `SnapshotDisks` for the served disks, for the duration of one request."""
 
-    def __init__(self, disks: ServedDisks, others: Images | None) -> None:
+    def __init__(
+        self, disks: ServedDisks, others: Images | None, *, resumes_hosts: bool = False
+    ) -> None:
+        """With `resumes_hosts`, the hosts will return to the checkpoints of a restored snapshot."""
+        self._resumes_hosts = resumes_hosts
+        self._ping: Ping | None = None  # only for a restore that makes hosts stale
         self.is_served = others is None
         self._disks = disks
         self._others = others or {}
@@ -265,6 +255,8 @@ class _ServedImages:
     ) -> AsyncIterator[Children]:
         units = self._disks.units
         flushed = [disk for disk in images if change is not RESTORE or units[disk].store.is_ready]
+        if change is RESTORE and not self._resumes_hosts:
+            self._ping = await self._disks.ping(images)
         async with AsyncExitStack() as stack:
             await _flush_early(self._disks, flushed)
             children = await stack.enter_async_context(self._prepared(images, change, name))
@@ -347,7 +339,12 @@ class _ServedImages:
                 RestoreMarker(served.backend).clear()  # any partly restored content is gone
 
         before_bytes = self.size_bytes(disk)
+        if self._ping is not None:
+            await self._disks.mark_replaced(disk, self._ping)
         await served.exchange(run, keeps_content=keeps_content)
+        if self._resumes_hosts:
+            served.unit.stale_hosts.clear_all()
+            await self._disks.hosts.try_to_save()
         # Save a changed size now. Otherwise, after a crash, a disk that has shrunk could be
         # rejected as truncated.
         if self.size_bytes(disk) != before_bytes:

@@ -636,6 +636,8 @@ class TargetConnection:
 
     def accept_logout(self, event: LogoutRequested) -> None:
         """Confirm a logout. After this, nothing may be sent on the connection that it closes."""
+        if event.reason is LogoutReason.CLOSE_SESSION or event.cid == self.cid:
+            self.session.has_logged_out = True  # a connection with siblings has left it by now
         self._send_logout_response(event.itt, LogoutResponseCode.CLOSED)
 
     def _send_logout_response(self, itt: int, code: LogoutResponseCode) -> None:
@@ -651,6 +653,7 @@ class TargetConnection:
 
     def request_logout(self, within_s: int) -> None:
         """Ask the initiator to log out (section 11.9.1)."""
+        self.session.was_asked_to_log_out = True
         self._notify(AsyncEvent.LOGOUT_REQUESTED, parameter3=within_s)
 
     def announce_drop(self) -> None:

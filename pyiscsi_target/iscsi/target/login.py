@@ -139,6 +139,7 @@ class LoginResult:
     chap_user: str | None = None
     initiator_alias: str | None = None  # usually the host name; arbitrary text
     offer: Offer = field(default_factory=Offer)
+    cmd_sn: int = 0  # of the first Login Request
 
     @property
     def discovery(self) -> bool:
@@ -410,6 +411,7 @@ class TargetLogin:
             isid=self._first.isid,
             tsih=self._first.tsih,
             cid=self._first.cid,
+            cmd_sn=self._first.cmd_sn,
             options=self._options,
             parameters=self._negotiation.parameters,
             chap_user=self._chap.user if self._chap else None,

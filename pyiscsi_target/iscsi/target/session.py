@@ -24,7 +24,15 @@ Awaited = dict[DataSequence | int, int]  # what an initiator owes; see `TargetSe
 class TargetSession:
     """The command window, keys and outstanding commands of one session."""
 
-    __slots__ = ("commands", "connections", "parameters", "queue", "window")
+    __slots__ = (
+        "commands",
+        "connections",
+        "has_logged_out",
+        "parameters",
+        "queue",
+        "was_asked_to_log_out",
+        "window",
+    )
 
     def __init__(self, parameters: Parameters) -> None:
         self.parameters = parameters  # as negotiated by the leading login
@@ -32,6 +40,8 @@ class TargetSession:
         self.commands: dict[int, Command] = {}  # by task tag, in order of arrival
         self.connections: dict[int, Pingable] = {}  # by CID
         self.queue: SessionQueue | None = None
+        self.was_asked_to_log_out = False
+        self.has_logged_out = False
 
     def attach(
         self, cid: int, connection: Pingable, window: CommandWindow, negotiated: Parameters

@@ -33,15 +33,21 @@ def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
         raise retry_command()
     if not row.flags & BEFORE_ATTENTION:
         report_attention(lu, task)
+    if lu.stale_hosts.causes:  # even a read that a reservation forbids shows a fresh start
+        lu.stale_hosts.notice_fresh_start(task, row)
     if lu.unrestricted is not None:
         _check_reservations(lu, task, row)
     if not row.flags & WITHOUT_MEDIUM and (reason := lu.why_not_ready()):
+        if row.writes:
+            lu.stale_hosts.write_rejected(task.nexus)
         raise reason
     if row.writes:
         if lu.read_only:
             raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
         if lu.mode.software_write_protect:
             raise ScsiError(SenseKey.DATA_PROTECT, Asc.LOGICAL_UNIT_SOFTWARE_WRITE_PROTECTED)
+    if row.writes or (row.handler is synchronize_cache and not lu.read_only):
+        lu.stale_hosts.require_current(task.nexus)
 
 
 def _may_run_late(row: CommandRow) -> bool:
@@ -82,7 +88,7 @@ def write_back_bytes(lu: LogicalUnit, task: Task, row: CommandRow) -> int:
         length = written_bytes(lu, task)
     else:
         fua = task.cdb[1] & FUA if row.length > 6 else 0  # in WRITE(6), that bit is part of the LBA
-        length = 0 if is_durable(lu, fua) else data_length(lu, task)
+        length = 0 if is_durable(lu, task, fua) else data_length(lu, task)
     return length if length >= lu.tasks.write_back.min_bytes else 0
 
 

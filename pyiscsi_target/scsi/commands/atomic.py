@@ -26,7 +26,7 @@ _ORWRITE_PART_BYTES = 256 * 1024  # one part takes about a millisecond
 
 
 async def _write(lu: LogicalUnit, task: Task, lba: int, data: list[Buffer]) -> None:
-    durable = is_durable(lu, task.cdb[1] & FUA)
+    durable = is_durable(lu, task, task.cdb[1] & FUA)
     lu.statistics.write_bytes += sum(map(len, data))
     if durable or not write_now(lu, lba * lu.block_size, data):
         await write(lu, lba * lu.block_size, data, durable=durable)

@@ -33,7 +33,7 @@ from ..scheduling.write_back import Change
 from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, StatusError
 from ..task import PART_OF_COPY, CopyResult, Nexus, Outcome, Result, Task, TaskAborted, fresh_buffer
 from .admission import run_later
-from .read_write import decode_extent, flush, write
+from .read_write import decode_extent, flush, is_durable, write
 from .row import BEFORE_ATTENTION, CommandRow
 
 PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # how much a copy holds in memory at a time
@@ -178,7 +178,7 @@ async def _in_pieces(
             await sleep(0)
             if monotonic() >= deadline_s:
                 break
-        if not writer.lu.mode.write_cache_enabled:
+        if is_durable(writer.lu, task):
             await writer.do(0, 0, lambda: flush(writer.lu))
     finally:
         task.on_abort = None

@@ -14,7 +14,7 @@ from ..disk_limits import unmap_granularity
 from ..logical_unit import LogicalUnit
 from ..sense import invalid_parameter_field, parameter_list_length_error
 from ..task import Outcome, Result, Task
-from .read_write import flush, lba_out_of_range, parts_of
+from .read_write import flush, is_durable, lba_out_of_range, parts_of
 
 ANCHOR = 0x01  # a bit in byte 1 of UNMAP's CDB
 _ANCHOR_PART_BYTES = 1 << 27  # the command can be aborted between two parts
@@ -84,7 +84,7 @@ async def _unmap(
             else:
                 async with lu.tasks.part(task):
                     await lu.store.deallocate(lba * size, blocks * size)
-    if extents and not lu.mode.write_cache_enabled:
+    if extents and is_durable(lu, task):
         await flush(lu)
     return Result(data_out_length=length)
 

@@ -11,6 +11,7 @@ from time import monotonic
 
 from ...storage.base import StorageError
 from ...storage.blocks.buffers import all_zero
+from ..limits import INLINE_READ_MAX_BYTES
 from ..logical_unit import LogicalUnit
 from ..scheduling.write_back import Change
 from ..sense import Asc, ScsiError, SenseKey, invalid_cdb_field, wrong_data_out_length
@@ -98,7 +99,7 @@ def _read(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outco
     length = blocks * size
     if (
         lba + blocks > lu.block_count
-        or blocks > lu.inline_read_blocks
+        or length > INLINE_READ_MAX_BYTES
         or length > task.data_in_limit
     ):
         check_transfer(lu, task.cdb, lba, blocks)
@@ -212,7 +213,7 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
     statistics = lu.statistics
     statistics.write_commands += 1
     statistics.write_bytes += length
-    must_wait = is_durable(lu, fua) or lu.ranges.conflicts(lba, lba + blocks, True)
+    must_wait = is_durable(lu, task, fua) or lu.ranges.conflicts(lba, lba + blocks, True)
     if not must_wait and (not data or write_now(lu, lba * size, data)):
         return Result(0, None, b"", length)
     return _write_later(lu, task, lba, blocks, fua)
@@ -223,7 +224,7 @@ async def _write_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: 
     async with lu.ranges.hold(task, lba, lba + blocks):
         data = whole_blocks(task.data_out, length, lu.block_size)
         if data:
-            await write(lu, lba * lu.block_size, data, durable=is_durable(lu, fua))
+            await write(lu, lba * lu.block_size, data, durable=is_durable(lu, task, fua))
     return Result(data_out_length=length)
 
 
@@ -246,9 +247,12 @@ async def write(
         write_back.add(offset_bytes, length_bytes, Change.ZEROES if all_zero(data) else Change.DATA)
 
 
-def is_durable(lu: LogicalUnit, fua: int) -> bool:
-    """Return whether a write must reach the medium before its response: FUA=1 or WCE=0."""
-    return bool(fua) or not lu.mode.write_cache_enabled
+def is_durable(lu: LogicalUnit, task: Task, fua: int = 0) -> bool:
+    """Return whether a write must reach the medium before its response.
+
+    It must with FUA=1 or WCE=0, and until its host has been recorded as a writer.
+    """
+    return bool(fua) or not (lu.mode.write_cache_enabled and lu.stale_hosts.may_cache(task.nexus))
 
 
 def whole_blocks(data: Sequence[Buffer], length: int, block_size: int) -> list[memoryview]:

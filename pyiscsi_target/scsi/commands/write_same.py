@@ -10,6 +10,7 @@ from .provisioning import anchor
 from .read_write import (
     decode_extent,
     flush,
+    is_durable,
     lba_out_of_range,
     parts_of,
     too_many_blocks,
@@ -83,7 +84,7 @@ async def _write_same(lu: LogicalUnit, task: Task, lba: int, blocks: int) -> Res
                 await zero(lba * size, blocks * size)
             if not task.cdb[1] & UNMAP:
                 lu.tasks.write_back.add(lba * size, blocks * size, Change.ZEROES)
-        if not lu.mode.write_cache_enabled:
+        if is_durable(lu, task):
             await flush(lu)
     return Result(data_out_length=_data_length(lu, task.cdb))
 

@@ -140,6 +140,12 @@ class WriteBack:
         if self._background is not None:
             await asyncio.wait([self._background])
 
+    async def run_flush(self, flush: Callable[[], Awaitable[None]]) -> None:
+        """Start `flush` as the next background flush, unless the disk is paused or closed."""
+        await self.wait_until_idle()
+        if not (self._flush is None or self._background or self._is_paused):
+            self._start_flush(flush)
+
     async def acquire(self, task: Task, length_bytes: int) -> bool:
         """Wait until the batch has room, and take it. Raises TaskAborted.
 
@@ -214,9 +220,9 @@ class WriteBack:
     def _update(self) -> None:
         """Start a flush if one is due, and admit as many waiting writes as there is room for."""
         is_full = self._fill() >= 1
-        if is_full and not (self._flushed_fills or self._background or self._is_paused):
-            self.flushing_since_s = monotonic()
-            self._background = asyncio.create_task(self._flush_in_background())
+        is_idle = not (self._flushed_fills or self._background or self._is_paused)
+        if is_full and is_idle and self._flush is not None:
+            self._start_flush(self._flush)
         is_taken = self._is_room_taken()
         # Each flush of an initiator empties the batch, even while earlier ones are running.
         is_behind = sum(self._flushed_fills[1:]) >= 1
@@ -224,12 +230,16 @@ class WriteBack:
         while self.has_room and self._waiting.waiters:
             self.take(*self._waiting.next())
 
-    async def _flush_in_background(self) -> None:
+    def _start_flush(self, flush: Callable[[], Awaitable[None]]) -> None:
+        self.flushing_since_s = monotonic()
+        self._background = asyncio.create_task(self._flush_in_background(flush))
+
+    async def _flush_in_background(self, flush: Callable[[], Awaitable[None]]) -> None:
         try:
             # After an error, the initiator's next flush fails too (`BackingStore.write_back`).
             if self._flush is not None:
                 with suppress(StorageError), self.flushing():
-                    await self._flush()
+                    await flush()
         finally:
             self._background = self.flushing_since_s = None
             self._update()

@@ -39,9 +39,12 @@ class Acl:
     def lists_name(self, name: str) -> bool:
         return any(rule.name is not None for rule in self._rules.of_name(name))
 
+    def lun_maps_of(self, name: str) -> list[Mapping[int, str]]:
+        """Return the LUN maps of the rules that match a name, whatever their addresses."""
+        return [self._target.luns_of(rule) for rule in self._rules.of_name(name)]
+
     def may_use(self, name: str, disk: str) -> bool:
-        rules = self._rules.of_name(name)
-        return any(disk in self._target.luns_of(rule).values() for rule in rules)
+        return any(disk in luns.values() for luns in self.lun_maps_of(name))
 
 
 def parse_address(text: str) -> Address | None:
@@ -104,6 +107,12 @@ class ConfiguredTargets:
         """Return whether any rule gives the initiator access to the disk, from any address."""
         name = iscsi_names.normalise(initiator_name)
         return any(acl.may_use(name, disk) for acl in self._acls.values())
+
+    def may_get(self, target_name: str, initiator_name: str, lun: int, disk: str) -> bool:
+        """Return whether any rule gives the initiator the disk at this LUN, from any address."""
+        acl = self._acls.get(target_name)
+        lun_maps = acl.lun_maps_of(iscsi_names.normalise(initiator_name)) if acl else ()
+        return any(luns.get(lun) == disk for luns in lun_maps)
 
     def lists_name(self, initiator_name: str) -> bool:
         """Return whether any rule matches the initiator by name, from any address."""

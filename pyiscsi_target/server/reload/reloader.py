@@ -254,6 +254,7 @@ class Reloader:
                 before = nexus.luns
                 nexus.lost_luns |= _names(_seen(nexus, before))
                 nexus.luns = luns
+                self.connections.sessions.luns_changed(nexus, device.name)
                 leaving.append((nexus, device.luns_changed(nexus)))
                 for unit in set(luns.values()) - set(before.values()):
                     if unit.name not in nexus.lost_luns.values():

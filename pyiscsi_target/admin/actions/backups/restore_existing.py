@@ -27,7 +27,6 @@ from ...control import ControlError, NotRunning, ask
 from ...control.responses import RestoreDiskResponse
 from ...jobs.backup_report import current_seeds
 from ..context import Outcome, change
-from ..disks.silent_sessions import PAUSED_NODES
 from .identity_match import LOST_STATE, Adoption
 from .other_copies import other_copies, warn_of_related_disks
 from .recovery_sources import newer_data
@@ -209,7 +208,6 @@ def _preview(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) 
     if old_bytes not in (0, new_bytes):
         details.append(Difference("size", format_size(old_bytes), format_size(new_bytes)))
     sessions = [f"{user} must discard its cached data and rescan the disk" for user in state.users]
-    disk.context.explain(PAUSED_NODES)
     return Outcome(
         changes=(change("changed", f'disk "{disk.name}"', details, sessions),),
         harmful=(state.harmful,) if state.harmful else (),

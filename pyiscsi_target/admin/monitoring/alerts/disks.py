@@ -21,7 +21,7 @@ FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
 _TRASH = shell.advice(posix="the trash", windows="the Recycle Bin")
-_REOPEN = "Reopen the disk, then check its file systems on the initiators:"
+_REOPEN = "Reopen the disk, and then restart the hosts that were using it:"
 _RAISE_TASK_LIMIT = (
     "Raise the server's limit on tasks (ulimit -u, systemd's TasksMax= or docker's --pids-limit)."
     f" Each disk and each snapshot needs up to {THREADS_PER_STORE} threads."

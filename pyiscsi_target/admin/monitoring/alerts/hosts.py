@@ -1,4 +1,4 @@
-"""Alerts about initiators: lost writes, duplicate names, unstable networks and denied logins."""
+"""Alerts about initiators: duplicate names, unstable networks and denied logins."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -20,7 +20,6 @@ from ....util.sockets import PLAIN_PING_FIRST
 from .alert import Alert
 from .duplicate_names import DuplicateNames
 from .flapping import FlappingPaths
-from .lost_writes import LostWrites
 
 REFUSED_S = 3600.0  # an alert for a denied login clears this long after the last attempt
 
@@ -41,26 +40,18 @@ _CORRECT_SETTINGS = "Correct this on the initiator, or change the settings of th
 class HostAlerts:
     """Detects the alerts about initiators. `config_file` appears in suggested commands."""
 
-    def __init__(
-        self,
-        running: RunningConfig,
-        connections: Connections,
-        lost_writes: LostWrites,
-        config_file: str,
-    ) -> None:
+    def __init__(self, running: RunningConfig, connections: Connections, config_file: str) -> None:
         self._running = running
         self._sessions = connections.sessions
         self._config_file = config_file
         self.names = DuplicateNames()
         self.flapping = FlappingPaths()
         connections.on_lost = self._session_lost
-        self.lost_writes = lost_writes
 
     def update(self, sessions: Sequence[Session], now_s: float) -> None:
         """Record the current sessions. Called every second."""
         self.names.update(sessions, now_s)
         self.flapping.update(sessions, now_s)
-        self.lost_writes.update(sessions, now_s)
 
     def _session_lost(
         self, session: Session, connection: Connection, reason: CloseReason | str
@@ -70,7 +61,6 @@ class HostAlerts:
             self.names.replaced(session)
 
     def find(self) -> Iterator[Alert]:
-        yield from self._lost_writes()
         yield from self._duplicate_names()
         yield from self._flapping_paths()
         yield from self._refused()
@@ -78,18 +68,6 @@ class HostAlerts:
 
     def _remedy(self, label: str, action: str, **arguments: object) -> Remedy:
         return Remedy(label, action, arguments, self._config_file)
-
-    def _lost_writes(self) -> Iterator[Alert]:
-        for initiator in self.lost_writes:
-            yield Alert(
-                "writes_lost",
-                f"{initiator} may have lost recent writes, because it was connected when the server"
-                " lost power or a drive failed.",
-                "Unless it has been restarted since, restart it or check its file systems. Then"
-                " clear this alert:",
-                self._remedy("Clear alert", "clear-lost-writes", initiator=initiator),
-                initiator=initiator,
-            )
 
     def _duplicate_names(self) -> Iterator[Alert]:
         for initiator, addresses in self.names.current().items():

@@ -104,8 +104,7 @@ function begin(form, subject, about) {
     advice: {}, // the `actions`, the `command` and the `fields` of the last error
     isForced: false,
     isPreviewForced: false, // differs from `isForced` until the next preview arrives
-    isSwitchedOn: null, // the preview's switch, or null until the server has been asked for its default
-    isSwitchDefault: false, // the user has not touched the switch, so it follows the sessions
+    isSwitchedOn: false, // the preview's switch
     isBusy: false,
     isApplying: false, // closing the dialog does not stop a change that was sent
   };
@@ -201,7 +200,7 @@ function loadChoices() {
   const { form, about, subject } = current;
   const path = neededChoices(form, about);
   const start = (choices) => {
-    Object.assign(current, { error: null, isSwitchedOn: null });
+    Object.assign(current, { error: null, isSwitchedOn: false });
     current.fields = fieldsOf(form, about, subject, choices);
     // Fields that are `onRequest` appear only if the preview fails, or the user asks for them.
     if (current.fields.some(({ onRequest }) => !onRequest)) show("form");
@@ -231,27 +230,16 @@ function switchOf(form) {
   return form.fields.find(({ choices }) => choices === "preview switch");
 }
 
-// The switch is on by default if the server accepts that without `force`, now or once the sessions of
-// hosts that are off have closed.
 function requestPreview(error) {
   const request = current.isForced ? { ...current.request, force: true } : { ...current.request };
-  const field = switchOf(current.form);
-  const isTrial = field && current.isSwitchedOn === null;
-  if (isTrial) current.isSwitchDefault = true;
-  if (isTrial || current.isSwitchedOn) request[field.name] = true;
-  const switchOff = () => {
-    current.isSwitchedOn = false;
-    requestPreview(error);
-  };
+  if (current.isSwitchedOn) request[switchOf(current.form).name] = true;
   call("POST", PATH, request, (response) => {
     const preview = withGracePeriod(response);
-    if (isTrial && needsForce(preview)) return switchOff();
-    if (isTrial) current.isSwitchedOn = true;
     Object.assign(current, { preview, isPreviewForced: current.isForced, error, operation: null, title: titleOf(current.form, request) });
     if (current.form.isImmediate && !error && preview.id) apply();
     else show("preview");
     if (isRestore(current.form)) refreshUntilAvailable(request, preview);
-  }, isTrial ? switchOff : (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
+  }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
 }
 
 // Keep a restore unavailable if silent sessions have closed early, because their hosts may log in again.
@@ -267,10 +255,6 @@ function withGracePeriod(preview) {
   return { ...preview, id: null, harmful: silence.harmful, silent_sessions: remaining };
 }
 
-function needsForce(preview) {
-  return preview.harmful.length > 0 && !preview.silent_sessions;
-}
-
 function isRestore(form) {
   return form.action === "restore";
 }
@@ -284,12 +268,7 @@ async function refreshUntilAvailable(request, preview) {
     const response = await send("POST", PATH, request).catch(() => null);
     if (!isShown()) return;
     if (!response) return loadPreview(); // which shows the error
-    const latest = withGracePeriod(response);
-    if (current.isSwitchDefault && needsForce(latest) !== needsForce(preview)) {
-      current.isSwitchedOn = null;
-      return loadPreview();
-    }
-    current.preview = preview = latest;
+    current.preview = preview = withGracePeriod(response);
     show();
   }
 }
@@ -368,7 +347,7 @@ function submit(element, fields, testFlag) {
   if (isBusy) return;
   const values = valuesOf(element, fields);
   const given = form.edits ? editsOf(withValues(fields, values, initial)) : values;
-  Object.assign(current, { values, request: { action: form.action, ...about, ...given }, isForced: false, isSwitchedOn: null, tested: null, error: null, advice: {} });
+  Object.assign(current, { values, request: { action: form.action, ...about, ...given }, isForced: false, isSwitchedOn: false, tested: null, error: null, advice: {} });
   if (testFlag) test(testFlag);
   else if (form.edits && !Object.keys(given).length) backToForm("You have not changed anything.");
   else loadPreview();
@@ -427,7 +406,7 @@ const STEPS = {
     const mayAffectLogins = !isRestore(form) && (warnings.length || harmful.length);
     const reassurance = mayAffectLogins ? "Open sessions will stay connected." : "No sessions will be affected.";
     const force = (event) => { current.isForced = event.target.checked; loadPreview(); };
-    const toggle = (event) => { Object.assign(current, { isSwitchedOn: event.target.checked, isSwitchDefault: false }); loadPreview(); };
+    const toggle = (event) => { current.isSwitchedOn = event.target.checked; loadPreview(); };
     // A disabled control would lose the focus.
     const ignoreIfBusy = (event) => { if (current.isBusy) event.preventDefault(); };
     return [

@@ -1,0 +1,37 @@
+"""Alerts about connected hosts that cannot write because they are stale (`scsi.stale_hosts`)."""
+
+from collections.abc import Iterator
+
+from ....disks.host_record import HostRecord
+from ....scsi.stale_hosts import Cause
+from ....util.remedy import Remedy
+from .alert import TRANSIENT_S, Alert
+
+KINDS = ("writes_lost", "host_stale")
+
+_CAUSES = {
+    Cause.WRITES_LOST: "a power failure or a drive failure may have lost its recent writes",
+    Cause.CONTENT_REPLACED: "the disk was restored or replaced since the host last started",
+    Cause.OTHER_DISK: "it last saw another disk at that LUN",
+}
+_CURE = (
+    "Restart the host, or unmount the disk, log out and in again, and check its file systems. Only"
+    " if the host has nothing cached from the disk, you can let it write instead:"
+)
+
+
+def find(hosts: HostRecord, config_file: str) -> Iterator[Alert]:
+    """Yield an alert for each refused host, and for an idle one that may have lost writes."""
+    for unit, host in hosts.connected_stale():
+        cause, was_refused = unit.stale_hosts.causes[host], host in unit.stale_hosts.refused
+        if was_refused or cause is Cause.WRITES_LOST:
+            yield Alert(
+                "writes_lost" if cause is Cause.WRITES_LOST else "host_stale",
+                f'{host} cannot write to disk "{unit.name}", because {_CAUSES[cause]}.',
+                _CURE,
+                Remedy("Allow writes", "clear-lost-writes", {"initiator": host}, config_file),
+                disk=unit.name,
+                initiator=host,
+                cause=cause,
+                settles_s=0.0 if was_refused else TRANSIENT_S,  # the host may be booting
+            )

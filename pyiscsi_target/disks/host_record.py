@@ -1,0 +1,345 @@
+"""Remembers which disks each host was given, and stores the stale hosts and writers of each disk.
+
+`scsi.stale_hosts` has the rule. A host is remembered until its last session on a target logs out of
+its own accord, and a host that is not remembered is never stale. Disks are identified by their
+seeds, so the record is not affected by a rename, and also covers disks that are not being served.
+
+The record has the boot ID of the machine that saved it. Closing a disk clears its writers, so
+writers with another boot ID date from a power failure.
+"""
+
+import asyncio
+import logging
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+
+from pydantic import BaseModel, ValidationError
+
+from ..log import log_event
+from ..scsi.logical_unit import LogicalUnit, MappedNexus
+from ..scsi.stale_hosts import Cause, StaleHosts
+from ..state.store import Document, StateError
+from ..util.tasks import BackgroundTasks, periodically
+from ..util.threads import run_in_thread
+from .ping import Ping
+from .reservations import read_boot_id
+from .state_router import StateRouter
+
+DOCUMENT = "hosts"
+# An idle writer is dropped after two periods, or three if its disk was paused. That is within 90 s.
+PERIOD_S = 25.0
+RETRY_S = 2.0  # after a failed save
+CEPH_TIMEOUT_S = 5.0  # for the last save, if the cluster is not responding
+HOSTS_MAX = 1000  # bounds the record, because initiators choose their own names
+
+_LunMap = frozenset[tuple[int, str]]  # LUNs, each with the seed of its disk
+MayGet = Callable[[int, str], bool]
+"""Returns whether a host can get the named disk at a LUN, from any of its addresses."""
+
+_log = logging.getLogger(__name__)
+
+
+class _StoredDisk(BaseModel):
+    stale: dict[str, Cause]
+    refused: set[str]
+    writers: set[str]
+    has_failed: bool
+
+
+class _Stored(BaseModel):
+    """The stored document. That of an earlier release has only `boot_id`, and so no hosts."""
+
+    sequence: int = 0
+    boot_id: str = ""
+    lun_maps: list[_LunMap] = []  # the distinct ones, because most hosts share theirs
+    # The hosts in the order of their logins, each with an index into `lun_maps` by target
+    given: list[tuple[str, dict[str, int]]] = []
+    disks: dict[str, _StoredDisk] = {}  # by seed
+
+
+def machine_boot_id() -> str:
+    """Return a value that changes at each boot, or an empty string if the system has none."""
+    if sys.platform == "win32":
+        from ..windows.boot import boot_count
+
+        return boot_count()
+    return read_boot_id()
+
+
+class HostRecord:
+    """The hosts of one server, or of a command that has locked its state."""
+
+    def __init__(self) -> None:
+        self._state: StateRouter | None = None
+        self._sequence = 0
+        self._boot_id = ""
+        self._given: dict[str, dict[str, _LunMap]] = {}  # by host and target, latest login last
+        self._disks: dict[str, StaleHosts] = {}  # by seed
+        self._served: dict[str, LogicalUnit] = {}  # by seed
+        self._sessions: dict[str, dict[MappedNexus, str]] = {}  # by host, each with its target
+        self._is_changed = False
+        self._is_running = False
+        self._save_requested = asyncio.Event()
+        self._saving = asyncio.Lock()
+
+    # Disks
+
+    def of_disk(self, seed: str) -> StaleHosts:
+        """Return the hosts of the disk with this seed, for its logical unit. Thread-safe."""
+        return self._disks.setdefault(seed, StaleHosts(seed, self._changed))
+
+    def serve(self, unit: LogicalUnit) -> None:
+        seed = unit.stale_hosts.seed
+        self._served[seed], self._disks[seed] = unit, unit.stale_hosts
+
+    def stop_serving(self, unit: LogicalUnit) -> None:
+        self._served.pop(unit.stale_hosts.seed, None)
+
+    def change_seed(self, unit: LogicalUnit, seed: str) -> None:
+        """Follow a disk that gets a former identity. Hosts that knew that one knew other data."""
+        former_seed = unit.stale_hosts.seed
+        if seed == former_seed:
+            return
+        unit.stale_hosts.mark(self._hosts_given(seed), Cause.CONTENT_REPLACED)
+        for lun_maps in self._given.values():
+            for target, lun_map in lun_maps.items():
+                pairs = ((lun, seed if known == former_seed else known) for lun, known in lun_map)
+                lun_maps[target] = frozenset(pairs)
+        self.stop_serving(unit)
+        self._disks.pop(former_seed, None)
+        unit.stale_hosts.seed = seed
+        self.serve(unit)
+        self._changed()
+
+    def mark_replaced(self, unit: LogicalUnit, ping: Ping) -> None:
+        """Make the hosts stale that cannot know that the disk's content is about to be replaced."""
+        nexuses = unit.attentions.nexuses
+        responding = (nexus for nexus in nexuses if ping.has_responded(nexus))
+        present = {nexus.initiator_name for nexus in responding if not nexus.is_validator}
+        away = self._hosts_given(unit.stale_hosts.seed) - present
+        unit.stale_hosts.mark(away, Cause.CONTENT_REPLACED, nexuses)
+        unit.stale_hosts.begin_replacement()
+        unit.note_waiting_writes()
+
+    def mark_restored(self, seed: str) -> None:
+        """Make all hosts of a disk stale that is restored while it is not being served."""
+        self.of_disk(seed).mark(self._hosts_given(seed), Cause.CONTENT_REPLACED)
+
+    def _hosts_given(self, seed: str) -> set[str]:
+        lun_maps = {lun_map for maps in self._given.values() for lun_map in maps.values()}
+        with_disk = {lun_map for lun_map in lun_maps if seed in _seeds_in([lun_map])}
+        given = self._given.items()
+        return {host for host, maps in given if not with_disk.isdisjoint(maps.values())}
+
+    # Hosts
+
+    def logged_in(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
+        """Remember a session. Its host is stale at each LUN where it last saw another disk."""
+        host = nexus.initiator_name
+        self._sessions.setdefault(host, {})[nexus] = target
+        self._given[host] = lun_maps = self._given.pop(host, {})
+        known = lun_maps.get(target, frozenset())
+        known_luns = {lun for lun, _ in known}
+        for lun, unit in nexus.luns.items():
+            if lun in known_luns and (lun, unit.stale_hosts.seed) not in known:
+                unit.stale_hosts.mark([host], Cause.OTHER_DISK)
+        self.remember_luns(nexus, target, may_get)
+        if len(self._given) > HOSTS_MAX:
+            self._forget_oldest()
+
+    def remember_luns(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
+        """Record the disks that a connected host has now."""
+        lun_map = {(lun, unit.stale_hosts.seed) for lun, unit in nexus.luns.items()}
+        # Machines that share a name can have different LUN maps, which depend on their addresses.
+        for lun, seed in self._given[nexus.initiator_name].get(target, frozenset()) - lun_map:
+            if seed in self._served and may_get(lun, self._served[seed].name):
+                lun_map.add((lun, seed))
+        self._give(nexus.initiator_name, target, frozenset(lun_map))
+
+    def session_ended(self, nexus: MappedNexus, *, has_logged_out: bool) -> None:
+        """Forget the host's disks on a target if it has logged out of its last session there."""
+        host = nexus.initiator_name
+        sessions = self._sessions[host]
+        target = sessions.pop(nexus)
+        if not sessions:
+            del self._sessions[host]
+        if has_logged_out and target not in sessions.values():
+            self._give(host, target, None)
+
+    def _give(self, host: str, target: str, lun_map: _LunMap | None) -> None:
+        """Replace a host's LUNs on a target, and forget it on the disks that it no longer has."""
+        lun_maps = self._given[host]
+        if lun_maps.get(target) == lun_map:
+            return
+        former = lun_maps.pop(target, frozenset())
+        if lun_map is not None:
+            lun_maps[target] = lun_map
+        elif not lun_maps:
+            del self._given[host]
+        for seed in _seeds_in([former]) - _seeds_in(lun_maps.values()):
+            if (disk := self._disks.get(seed)) is not None:
+                disk.clear([host])
+                disk.drop_writers([host])
+        self._changed()
+
+    def _forget_oldest(self) -> None:
+        """Forget the disconnected host with the oldest login, if possible one that is not stale."""
+        stale = {host for disk in [*self._disks.values()] for host in disk.causes}
+        disconnected = [host for host in self._given if host not in self._sessions]
+        if disconnected:
+            host = min(disconnected, key=stale.__contains__)
+            for target in [*self._given[host]]:
+                self._give(host, target, None)
+
+    def connected_stale(self) -> Iterator[tuple[LogicalUnit, str]]:
+        """Yield each served disk with each of its stale hosts that has a session."""
+        for unit in self._served.values():
+            if unit.stale_hosts.causes:
+                for host in sorted(unit.hosts & unit.stale_hosts.causes.keys()):
+                    yield unit, host
+
+    def clear(self, host: str) -> None:
+        """Let a host write to all of its disks again."""
+        for disk in [*self._disks.values()]:
+            disk.clear([host])
+
+    # In a server
+
+    async def run(self) -> None:
+        """Save each change, and flush for idle writers, until cancelled."""
+        self._is_running = True
+        flushes = BackgroundTasks()
+
+        def end_period() -> None:
+            for unit in self._served.values():
+                if unit.stale_hosts.writers:
+                    flushes.start(unit.flush_for_idle_writers())
+
+        def retry_s() -> float | None:
+            return RETRY_S if self._is_changed else None
+
+        flushes.start(periodically(end_period, PERIOD_S))
+        try:
+            await periodically(self.try_to_save, retry_s, wake=self._save_requested)
+        finally:
+            await flushes.close()
+
+    async def close(self) -> None:
+        """Save any remaining change. Call this after the disks have been closed."""
+        is_in_ceph = self._state is not None and self._state.has_only_ceph_disks
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CEPH_TIMEOUT_S if is_in_ceph else None):
+                await self.try_to_save()
+
+    # The stored document
+
+    def load(self, state: StateRouter) -> None:
+        """Read the record, unless it has been read from `state`. Blocking.
+
+        A damaged record counts as an empty one.
+        """
+        if state is self._state:
+            return
+        self._state, self._boot_id = state, machine_boot_id()
+        try:
+            copies = [_Stored.model_validate(copy) for copy in state.load_copies(DOCUMENT)]
+            self._use(max(copies, key=lambda stored: stored.sequence, default=_Stored()))
+        except StateError as error:
+            log_event(_log, logging.WARNING, "hosts_not_known", reason=error)
+        except (ValidationError, IndexError):
+            reason = f'the state document "{DOCUMENT}" has an invalid field'
+            log_event(_log, logging.WARNING, "hosts_not_known", reason=reason)
+
+    def _use(self, stored: _Stored) -> None:
+        self._given = {
+            host: {target: stored.lun_maps[index] for target, index in indexes.items()}
+            for host, indexes in stored.given
+        }
+        self._sequence, self._disks = stored.sequence, {}
+        has_rebooted = bool(self._boot_id and stored.boot_id) and self._boot_id != stored.boot_id
+        for seed, stored_disk in stored.disks.items():
+            # The next save includes what is derived here, so this need not request one.
+            disk = self._disks[seed] = StaleHosts(seed)
+            disk.causes, disk.refused = stored_disk.stale, stored_disk.refused
+            disk.writers = stored_disk.writers
+            if has_rebooted or stored_disk.has_failed:
+                disk.lose_writes()
+            elif self._boot_id == stored.boot_id:
+                disk.recorded_writers = set(disk.writers)
+            disk.on_change = self._changed
+
+    def _changed(self) -> None:
+        self._is_changed = True
+        self._save_requested.set()
+
+    async def save_before_restore(self) -> None:
+        """Save the hosts that a restore makes stale. Raises StateError if no server can retry."""
+        await (self.try_to_save() if self._is_running else self.save())
+
+    async def try_to_save(self) -> bool:
+        """Like `save`, but log an error, and return whether there was none."""
+        try:
+            await self.save()
+        except StateError as error:
+            log_event(_log, logging.WARNING, "hosts_not_stored", reason=error)
+            return False
+        return True
+
+    async def save(self) -> None:
+        """Return when all changes so far are durable. Raises StateError."""
+        if self._is_changed or self._saving.locked():
+            # A cancelled caller must not release the lock, or a later save could be overwritten.
+            saving = asyncio.create_task(self._save())
+            saving.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await asyncio.shield(saving)
+
+    async def _save(self) -> None:
+        async with self._saving:
+            if not self._is_changed or self._state is None:
+                return
+            self._is_changed = False
+            self._sequence += 1
+            self._forget_unused_disks()
+            writers = {disk: set(disk.writers) for disk in [*self._disks.values()] if disk.writers}
+            try:
+                await run_in_thread(partial(self._state.save_copies, DOCUMENT, self._document()))
+            except (StateError, RuntimeError) as error:  # RuntimeError: no thread is available
+                self._is_changed = True
+                raise StateError(str(error)) from error
+            for disk, saved in writers.items():
+                disk.recorded_writers = saved & disk.writers
+
+    def _forget_unused_disks(self) -> None:
+        for seed, disk in [*self._disks.items()]:
+            if not (disk.causes or disk.writers or seed in self._served):
+                del self._disks[seed]
+
+    def _document(self) -> Document:
+        indexes: dict[_LunMap, int] = {}
+        given = {
+            host: {name: indexes.setdefault(luns, len(indexes)) for name, luns in lun_maps.items()}
+            for host, lun_maps in self._given.items()
+        }
+        disks = {
+            seed: {
+                "stale": dict(disk.causes),
+                "refused": sorted(disk.refused),
+                "writers": sorted(disk.writers),
+                "has_failed": disk.has_failed,
+            }
+            for seed, disk in [*self._disks.items()]
+            if disk.causes or disk.writers
+        }
+        return {
+            "sequence": self._sequence,
+            "boot_id": self._boot_id,
+            "lun_maps": [sorted(lun_map) for lun_map in indexes],
+            "given": [*given.items()],
+            "disks": disks,
+        }
+
+
+def _seeds_in(lun_maps: Iterable[_LunMap]) -> set[str]:
+    return {seed for lun_map in lun_maps for _, seed in lun_map}

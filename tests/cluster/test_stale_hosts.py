@@ -1,0 +1,591 @@
+"""A host whose cache may no longer be true cannot write until it starts afresh."""
+
+import asyncio
+import errno
+import shlex
+from contextlib import asynccontextmanager, closing
+
+import pytest
+
+from pyiscsi_target.admin.control import ask
+from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session, cdbs
+from pyiscsi_target.client.reservations import Reservations
+from pyiscsi_target.disks import host_record, ping
+from pyiscsi_target.disks.host_record import DOCUMENT
+from pyiscsi_target.scsi.reservations import ReservationType
+from pyiscsi_target.scsi.sense import SenseKey
+from pyiscsi_target.scsi.task import Status
+from pyiscsi_target.state.store import StateError, StateReader, StateStore
+from pyiscsi_target.storage.base import StorageError
+from pyiscsi_target.storage.kept_layers import image_chain
+from tests.support.frontends.commands import change, result_of, succeeds
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.storage.vhdx_disks import child_of_full_image, kill_after_writes
+
+NODE, OTHER = "iqn.2026-11.example.test:node1", "iqn.2026-11.example.test:node2"
+WINDOWS, LINUX, RANDOM = map(bytes.fromhex, ("400001370000", "00023d000001", "80123456789a"))
+BLOCK = b"w" * 512
+DISKS = {name: {"path": f"{name}.img", "size": MIB} for name in ("data", "logs")}
+
+
+class Lab:
+    """A config with two disks, whose server can be killed, and whose machine can reboot."""
+
+    def __init__(self, directory, monkeypatch):
+        self.directory, self.state = directory, directory / "state"
+        self.file, self.boot_id = directory / "config.toml", "first"
+        self.configure()
+        monkeypatch.setattr(host_record, "machine_boot_id", lambda: self.boot_id)
+
+    def configure(self, disks=DISKS, **target):
+        self.config = config_of(self.directory, disks=disks, targets={TARGET: target})
+
+    @asynccontextmanager
+    async def serving(self, *, is_killed=False):
+        """A killed server leaves the record as it was last saved."""
+        async with serving(self.config, self.directory) as self.live:
+            self.hosts = self.live.app._disks.hosts
+            yield self.live
+            if is_killed:
+                await self.live.until(lambda: not self.hosts._is_changed)
+                await self.hosts.save()
+                stored = self.stored()
+        if is_killed:
+            self.store(stored)
+
+    def stored(self):
+        return StateReader(self.state).load(DOCUMENT)
+
+    def store(self, document):
+        with closing(StateStore(self.state)) as store:
+            store.save(DOCUMENT, document)
+
+    def unit(self, disk="data"):
+        return self.live.app._units[disk]
+
+    async def connect(self, name=NODE, isid=WINDOWS, cmd_sn=1, **options):
+        """Log in as a host that only reconnects."""
+        peer = await self.live.connect(**options)
+        peer.cmd_sn = cmd_sn
+        await peer.log_in(initiator=name, isid=isid)
+        for lun in self.live.app.running.luns_for(TARGET, name, peer.socket.getsockname()[0]):
+            await peer.ready(lun=lun)
+        return peer
+
+    def session(self, name=NODE):
+        """Like `connect`, for a host that answers pings."""
+        return Session.connect(Portal(*self.live.address()), TARGET, Initiator(name, WINDOWS))
+
+    async def leave(self, peer):
+        """Disconnect without a logout, as a saved host does."""
+        count = len(self.live.app.connections.sessions.by_key)
+        peer.close()
+        await self.live.until(lambda: len(self.live.app.connections.sessions.by_key) < count)
+
+    async def run(self, words):
+        return await change(self.file, *words.split())
+
+    async def reload(self, *options):
+        await succeeds("reload", self.file, *options)
+
+    async def lose_power(self):
+        """Let NODE write to "data", and OTHER only with FUA, before the machine reboots."""
+        async with self.serving(is_killed=True):
+            assert await write(await self.connect())
+            assert await write(await self.connect(OTHER), fua=True)
+        self.boot_id += " again"
+
+    def alerts(self):
+        return [alert.report() for alert in self.live.app.alerts.find()]
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    return Lab(tmp_path, monkeypatch)
+
+
+def is_allowed(completion):
+    if completion.status == Status.GOOD:
+        return True
+    assert completion.data[4] == SenseKey.DATA_PROTECT  # after the length of the sense data
+    return False
+
+
+async def write(peer, lun=0, *, fua=False):
+    return is_allowed(await peer.command(cdbs.write_16(8, 1, fua=fua), data=BLOCK, lun=lun))
+
+
+async def read(peer, lba, lun=0):
+    return await peer.command(cdbs.read_16(lba, 1), read_bytes=512, lun=lun)
+
+
+# The rule
+
+
+async def test_writer_that_stays_up_through_a_power_failure_is_refused_on_that_disk_only(lab):
+    await lab.lose_power()
+    async with lab.serving():
+        node, other = await lab.connect(), await lab.connect(OTHER)
+        unmap = bytes.fromhex("0016 0010 00000000 0000000000000008 00000001 00000000")
+        for cdb, data in (
+            (cdbs.write_16(8, 1), bytes(512)),
+            (cdbs.write_16(8, 1, fua=True), bytes(512)),
+            (cdbs.synchronize_cache_10(), b""),
+            (bytes.fromhex("41 00 00000008 00 0001 00"), bytes(512)),  # WRITE SAME
+            (bytes.fromhex("42 00 00000000 00 0018 00"), unmap),
+        ):
+            assert not is_allowed(await node.command(cdb, data=data)), cdb.hex()
+        assert (await read(node, 8)).data == BLOCK
+        assert await write(node, lun=1)
+        assert await write(other)
+        assert not lab.unit().slow_path
+        (alert,) = lab.alerts()
+        assert (alert["kind"], alert["level"]) == ("writes_lost", "critical")
+        assert (alert["initiator"], alert["disk"]) == (NODE, "data")
+
+
+@pytest.mark.parametrize(
+    ("isid", "cmd_sn", "command", "is_fresh"),
+    [
+        (WINDOWS, 7, "block 0", True),
+        (WINDOWS, 1, "block 1", False),
+        (WINDOWS, 1, "capacity", False),
+        (WINDOWS, 1, "block 0 of another disk", False),
+        (LINUX, 0, "block 0", True),
+        (LINUX, 0, "capacity", False),
+        (LINUX, 2, "block 0", False),
+        (RANDOM, 7, "capacity", True),
+        (RANDOM, 7, "nothing", False),
+        (RANDOM, 7, "write, capacity", False),
+        (WINDOWS, 1, "write, block 0", False),
+    ],
+)
+async def test_only_a_fresh_start_ends_the_staleness(lab, isid, cmd_sn, command, is_fresh):
+    await lab.lose_power()
+    async with lab.serving(is_killed=True):
+        node = await lab.connect(isid=isid, cmd_sn=cmd_sn)
+        if "write" in command:
+            assert not await write(node)
+        if "block" in command:
+            await read(node, int("block 1" in command), lun=int("another" in command))
+        if "capacity" in command:
+            await node.command(cdbs.read_capacity_16(32), read_bytes=32)
+        assert await write(node, fua=True) == is_fresh
+    lab.boot_id = "third"
+    async with lab.serving():
+        assert await write(await lab.connect()) == is_fresh
+
+
+async def test_read_that_a_reservation_forbids_is_a_fresh_start(lab):
+    await lab.lose_power()
+    async with lab.serving(), lab.session(OTHER) as owner:
+        await owner.ready(0)
+        await Reservations(owner, 0).register(1)
+        await Reservations(owner, 0).reserve(1, ReservationType.EXCLUSIVE_ACCESS)
+        node = await lab.connect()
+        assert (await read(node, 0)).status == Status.RESERVATION_CONFLICT
+        await Reservations(owner, 0).release(1, ReservationType.EXCLUSIVE_ACCESS)
+        assert await write(node)
+        assert not lab.alerts()
+
+
+async def test_only_the_logout_of_the_last_session_ends_the_staleness(lab):
+    await lab.lose_power()
+    async with lab.serving():
+        first, second = await lab.connect(), await lab.connect(isid=RANDOM)
+        await first.log_out()
+        assert not await write(second)
+        await second.log_out()
+        await lab.live.until(lambda: not lab.unit().hosts)
+        assert await write(await lab.connect())
+
+
+async def test_logout_that_the_server_requested_does_not_count(lab):
+    await lab.lose_power()
+    async with lab.serving() as live:
+        node = await lab.connect()
+        live.app.connections.request_logout(10)
+        await node.log_out()
+    async with lab.serving():
+        assert not await write(await lab.connect())
+
+
+async def test_validator_is_neither_refused_nor_counted_as_the_host(lab):
+    await lab.lose_power()
+    async with lab.serving() as live:
+        validator = await live.connect()
+        live.app.running.validations.announce("{}:{}".format(*validator.socket.getsockname()))
+        await validator.log_in(initiator=NODE, isid=RANDOM)
+        await read(await validator.ready(), 0)
+        assert await write(validator)
+        await validator.log_out()
+        assert not await write(await lab.connect())
+
+
+@pytest.mark.parametrize("words", ["reservations --clear-lost", "status --dismiss"])
+async def test_operator_lets_a_host_write_after_a_preview(lab, words):
+    await lab.lose_power()
+    async with lab.serving(is_killed=True):
+        node = await lab.connect()
+        assert not await write(node)
+        name = "Node1" if "clear" in words else "writes_lost:node1"
+        command = *words.split(), name, "--config", lab.file
+        assert "able to write" in (await succeeds(*command, "--dry-run")).output
+        assert not await write(node)
+        await succeeds(*command)
+        assert not lab.stored()["disks"]
+        assert await write(node)
+        assert not lab.alerts()
+
+
+# Lost writes
+
+
+@pytest.mark.parametrize("event", ["stop and reboot", "kill", "no boot ID", "no write cache"])
+async def test_nobody_is_stale_unless_a_write_can_have_been_lost(lab, event):
+    if event == "no write cache":
+        lab.configure({"data": {**DISKS["data"], "write_cache": False}})
+    lab.boot_id = "" if event == "no boot ID" else "first"
+    async with lab.serving(is_killed=event != "stop and reboot"):
+        assert await write(await lab.connect())
+    lab.boot_id = lab.boot_id if event in ("kill", "no boot ID") else "second"
+    async with lab.serving():
+        assert await write(await lab.connect())
+        assert not lab.alerts()
+
+
+async def test_writer_of_a_killed_server_is_stale_after_a_later_power_failure(lab):
+    async with lab.serving(is_killed=True):
+        assert await write(await lab.connect())
+    async with lab.serving(is_killed=True):
+        await lab.connect(OTHER)
+    lab.boot_id = "second"
+    async with lab.serving():
+        assert not await write(await lab.connect())
+
+
+def count_syncs(lab, monkeypatch):
+    """Return the list of the flushes and durable writes that the store of "data" gets."""
+    store, syncs = lab.live.hold("data", held_from=MIB), []
+    flush, write = store.flush, store.write
+
+    async def flushing():
+        await flush()
+        syncs.append("flush")
+
+    async def writing(offset_bytes, data, *, durable=False):
+        await write(offset_bytes, data, durable=durable)
+        syncs.extend(["write"] * durable)
+
+    monkeypatch.setattr(store, "flush", flushing)
+    monkeypatch.setattr(store, "write", writing)
+    return syncs
+
+
+async def test_writes_are_written_through_until_the_record_is_saved(lab, monkeypatch):
+    def fail(*_):
+        raise StateError("No space left on device")
+
+    monkeypatch.setattr(host_record, "RETRY_S", 0.01)
+    async with lab.serving() as live:
+        syncs = count_syncs(lab, monkeypatch)
+        with monkeypatch.context() as full_drive:
+            full_drive.setattr(StateStore, "save", fail)
+            node = await lab.connect()
+            assert await write(node)
+            await live.until(lambda: len(live.events("hosts_not_stored")) > 1)
+            assert await write(node)
+            await node.command(bytes.fromhex("41 00 00000008 00 0001 00"), data=BLOCK)
+            assert syncs == ["write", "write", "flush"]
+        await live.until(lambda: lab.unit().stale_hosts.recorded_writers)
+        saved = lab.stored()
+        for _ in range(3):
+            assert await write(node)
+            await lab.unit().flush_for_idle_writers()
+        await lab.hosts.save()
+        assert (len(syncs), lab.stored()) == (3, saved)
+
+
+async def test_idle_writer_is_flushed_and_so_survives_a_power_failure(lab, monkeypatch):
+    monkeypatch.setattr(host_record, "PERIOD_S", 0.01)
+    async with lab.serving(is_killed=True) as live:
+        syncs = count_syncs(lab, monkeypatch)
+        assert await write(await lab.connect())
+        await live.until(lambda: not lab.unit().stale_hosts.writers)
+        assert syncs == ["write", "flush"]
+    lab.boot_id = "second"
+    async with lab.serving():
+        assert await write(await lab.connect())
+
+
+async def test_host_with_a_running_write_stays_a_writer(lab):
+    async with lab.serving() as live:
+        store, node = live.hold("data"), await lab.connect()
+        writing = asyncio.create_task(write(node))
+        await store.begun.get()
+        for _ in range(3):
+            await lab.unit().flush_for_idle_writers()
+            await lab.unit().tasks.write_back.wait_until_idle()
+        assert lab.unit().stale_hosts.writers == {NODE}
+        store.gate.set()
+        assert await writing
+
+
+@pytest.mark.parametrize("ending", ["kill", "stop", "reopen"])
+async def test_writer_is_stale_after_a_failed_sync(lab, ending):
+    async with lab.serving(is_killed=ending == "kill") as live:
+        live.allowed_error = "disk_"
+        node = await lab.connect()
+        assert await write(node)
+        error = OSError(errno.EIO, "Input/output error")
+        failure = next(image_chain(lab.unit().store), lab.unit().store)
+        assert isinstance(failure.file.durability.fail_from_now_on(error), StorageError)
+        assert (await node.command(cdbs.synchronize_cache_10())).status
+        if ending == "reopen":
+            await lab.reload("--force")
+            await read(await node.ready(), 0)  # this session is older than the loss
+            assert not await write(node)
+    async with lab.serving():
+        assert not await write(await lab.connect())
+
+
+@pytest.mark.slow
+async def test_writer_is_stale_if_a_journal_has_lost_writes(lab):
+    child, page = lab.directory / "child.vhdx", b"lost" * 1024
+    await asyncio.to_thread(child_of_full_image, child, MIB)
+    lab.configure({"data": {"path": child.name}})
+    async with lab.serving(is_killed=True):
+        assert await write(await lab.connect())
+        await lab.connect(OTHER)
+    await kill_after_writes(child, {65536: page})
+    child.write_bytes(child.read_bytes().replace(page, bytes(len(page))))
+    async with lab.serving():
+        assert not (lab.directory / "child.vhdx.journal").exists()
+        assert NODE in str(lab.stored()["disks"])
+        assert not await write(await lab.connect())
+        assert await write(await lab.connect(OTHER))
+
+
+# Replaced content
+
+RESTORES = {
+    "snapshot": "disk restore monday data logs",
+    "backup": "backups restore {}/backups data",
+    "backup of a deleted image": "backups restore {}/backups data",
+}
+
+
+async def save_disks(lab, kind):
+    if kind == "snapshot":
+        await lab.run("disk snapshot monday data logs")
+    else:
+        await succeeds("backup", lab.file, lab.directory / "backups")
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("kind", RESTORES)
+async def test_host_that_was_away_during_a_restore_is_refused(lab, kind, is_running):
+    restore = RESTORES[kind].format(lab.directory)
+    lab.configure(luns={0: "data"})
+    async with lab.serving():
+        await save_disks(lab, kind)
+        await lab.leave(await lab.connect())
+        await (await lab.connect(OTHER)).log_out()
+    if "deleted" in kind:
+        (lab.directory / "data.img").unlink()
+    if not is_running:
+        await lab.run(restore)
+    async with lab.serving() as live:
+        live.allowed_error = "disk_not_ready"
+        if is_running:
+            await lab.run(restore)
+        assert NODE in str(lab.stored()["disks"])
+        node = await lab.connect()
+        assert not lab.alerts()
+        assert not await write(node)
+        assert await write(await lab.connect(OTHER))
+        (alert,) = lab.alerts()
+        assert (alert["kind"], alert["initiator"], alert["disk"]) == ("host_stale", NODE, "data")
+        await succeeds(*shlex.split(alert["command"])[1:])
+        assert await write(node)
+
+
+@pytest.mark.slow
+async def test_host_that_knew_a_deleted_disk_is_stale_when_it_is_restored(lab):
+    lab.configure({"data": DISKS["data"]})
+    async with lab.serving():
+        await save_disks(lab, "backup")
+        await lab.leave(await lab.connect())
+        await lab.run("disk detach data")
+        (lab.directory / "data.img").unlink()
+        await lab.run(RESTORES["backup"].format(lab.directory))
+        assert not await write(await lab.connect())
+
+
+@pytest.mark.parametrize("kind", ["snapshot", "backup", "file"])
+async def test_forced_replacement_spares_only_the_hosts_that_answer_a_ping(lab, kind, monkeypatch):
+    real_wait = ping.Ping.wait
+
+    async def wait(self):
+        await lab.live.until(lambda: any(map(self.has_responded, self.nexuses())))
+        await real_wait(self, 0)
+
+    monkeypatch.setattr(ping.Ping, "wait", wait)
+    lab.configure(luns={0: "data"})
+    async with lab.serving(), lab.session(OTHER):
+        await lab.connect()
+        if kind == "file":
+            (lab.directory / "new.img").write_bytes(bytes(MIB))
+            lab.configure({**DISKS, "data": {"path": "new.img"}}, luns={0: "data"})
+            await lab.reload("--force")
+        else:
+            await save_disks(lab, kind)
+            await lab.run(f"{RESTORES[kind].format(lab.directory)} --force")
+        assert list(lab.unit().stale_hosts.causes) == [NODE]
+        assert NODE in str(lab.stored()["disks"])
+
+
+async def test_renamed_image_makes_nobody_stale(lab):
+    async with lab.serving() as live:
+        live.allowed_error = "disk_file_lost"
+        await lab.leave(await lab.connect())
+        (lab.directory / "data.img").rename(lab.directory / "new.img")
+        lab.configure({**DISKS, "data": {"path": "new.img"}})
+        await lab.reload("--force")
+        assert await write(await lab.connect())
+
+
+@pytest.mark.parametrize("write_is", ["queued", "rejected while offline"])
+async def test_responding_host_is_stale_if_the_restore_rejects_its_write(lab, write_is):
+    lab.configure(luns={0: "data"})
+    if write_is != "queued":
+        async with lab.serving():
+            await save_disks(lab, "backup")
+        (lab.directory / "data.img").unlink()
+    async with lab.serving() as live, lab.session() as node:
+        live.allowed_error = "disk_not_ready"
+        await node.execute(0, cdbs.test_unit_ready())
+        if write_is == "queued":
+            await save_disks(lab, "snapshot")
+            live.app.faults.add({"latency": "60min"})
+            writing = asyncio.create_task(node.execute(0, cdbs.write_16(8, 1), data_out=BLOCK))
+            await live.until(lambda: lab.unit().tasks.unfinished)
+            await lab.run(f"{RESTORES['snapshot']} --force")
+            live.app.faults.clear()
+            assert not (await writing).good
+        else:
+            assert not (await node.execute(0, cdbs.write_16(8, 1), data_out=BLOCK)).good
+            await lab.run(RESTORES["backup"].format(lab.directory))
+        await node.ready(0)
+        await node.read(0, 0, 1)
+        with pytest.raises(CommandFailed, match="DATA PROTECT"):
+            await node.write(0, 8, BLOCK)
+
+
+async def test_restore_with_reservations_lets_every_host_write(lab):
+    async with lab.serving():
+        await save_disks(lab, "snapshot")
+        await lab.leave(await lab.connect())
+        await lab.run(RESTORES["snapshot"])
+        await lab.leave(await lab.connect(OTHER))
+        await lab.run(f"{RESTORES['snapshot']} --with-reservations")
+        assert not lab.stored()["disks"]
+        assert await write(await lab.connect())
+        assert await write(await lab.connect(OTHER))
+
+
+async def test_restore_without_a_server_is_refused_if_the_hosts_cannot_be_saved(lab, monkeypatch):
+    def fail(*_):
+        raise StateError("No space left on device")
+
+    async with lab.serving():
+        await save_disks(lab, "snapshot")
+        assert await write(await lab.connect())
+    monkeypatch.setattr(StateStore, "save", fail)
+    assert not (await result_of(lab.file, *RESTORES["snapshot"].split()))["ok"]
+    assert BLOCK in (lab.directory / "data.img").read_bytes()
+
+
+# Another disk at a LUN
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+async def test_host_is_stale_where_it_finds_another_disk(lab, is_connected):
+    lab.configure(luns={0: "data"})
+    async with lab.serving():
+        node = await lab.connect()
+        leaving = asyncio.create_task(node.receive_one() if is_connected else lab.leave(node))
+        lab.configure(luns={0: "logs", 1: "data"})
+        reloading = asyncio.create_task(lab.reload("--force"))
+        await leaving
+        if is_connected:
+            await node.log_out()
+        await reloading
+        node = await lab.connect()
+        assert not await write(node, lun=0)
+        assert await write(node, lun=1)
+        assert "another disk" in lab.alerts()[0]["text"]
+
+
+async def test_lun_that_a_host_saw_empty_is_free_and_a_renamed_disk_is_the_same(lab):
+    async with lab.serving():
+        await lab.connect()
+        await lab.run("disk detach logs --force")
+    await lab.run("disk rename data renamed")
+    lab.configure({"renamed": DISKS["data"], "new": {"path": "new.img", "size": MIB}})
+    async with lab.serving():
+        node = await lab.connect()
+        assert await write(node, lun=0)
+        assert await write(node, lun=1)
+
+
+async def test_machines_that_share_a_name_keep_their_own_lun_maps(lab):
+    rules = [{"address": f"127.0.0.{1 + n}", "luns": {0: disk}} for n, disk in enumerate(DISKS)]
+    lab.configure(luns={}, initiators=rules)
+    for is_booting in (True, False):
+        async with lab.serving():
+            for number in (1, 2):
+                node = await lab.connect(
+                    isid=WINDOWS[:5] + bytes([number]), source=f"127.0.0.{number}"
+                )
+                if is_booting:
+                    await read(node, 0)
+                assert await write(node)
+
+
+# The record
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"boot_id": "earlier", "hosts": [NODE], "lost": {NODE: 1.0}},  # of an earlier release
+        {"given": [[NODE, {TARGET: 7}]]},
+        {"disks": {"seed": {"stale": {NODE: "unknown"}}}},
+        None,
+    ],
+)
+async def test_host_without_a_usable_record_is_never_stale(lab, document):
+    await lab.lose_power()
+    if document is None:
+        for file in lab.state.glob(f"{DOCUMENT}.json*"):
+            file.write_text("damaged")
+    else:
+        lab.store(document)
+    async with lab.serving():
+        assert await write(await lab.connect())
+        await lab.hosts.save()
+    assert NODE in dict(lab.stored()["given"])
+
+
+async def test_record_forgets_the_oldest_host_that_is_neither_stale_nor_connected(lab, monkeypatch):
+    monkeypatch.setattr(host_record, "HOSTS_MAX", 3)
+    await lab.lose_power()
+    async with lab.serving():
+        await lab.connect(OTHER)
+        for number in range(3):
+            await lab.leave(await lab.connect(f"{NODE}-{number}"))
+        status = await asyncio.to_thread(ask, lab.state, "status")
+        assert [disk["stale_hosts"] for disk in status["disks"]] == [[NODE], []]
+    assert [*dict(lab.stored()["given"])] == [NODE, OTHER, f"{NODE}-2"]
