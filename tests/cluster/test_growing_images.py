@@ -41,6 +41,7 @@ async def test_a_flush_does_not_log_a_size_that_is_still_being_set(tmp_path, mon
     disks = {"disk": {"path": image.name, "size": 64 * MIB}}
     async with live.serving(live.config_of(tmp_path, disks=disks), tmp_path) as server:
         peer = await server.log_in()
+        await server.record_writers()
         assert not (await peer.command(write_16(0, 1, fua=True), data=data_of(1))).status
         monkeypatch.setattr(blocking, "set_length", slow_set_length)
         growing, pdu = peer.scsi(write_16(32 * SECTORS, 1), data=data_of(2), immediate_bytes=512)

@@ -14,7 +14,7 @@ from pyiscsi_target.state.store import DamagedState, StateReader, StateStore
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.live import config_of, serving
 
-HOSTS = {"boot_id": "earlier", "hosts": [], "lost": {}}
+HOSTS = {"boot_id": "earlier", "lun_maps": [], "given": [], "disks": {}}
 PLACE = {"state_dir": "/elsewhere", "machine": []}
 
 
@@ -29,9 +29,9 @@ def save(tmp_path, **documents):
 @pytest.mark.parametrize(
     ("hosts", "place"),
     [
-        ({"hosts": 1}, {"state_dir": 1}),
-        ({"lost": {"node1": "yesterday"}}, {"machine": 1}),
-        ({"hosts": [[]]}, {"other": {"state_dir": "/other"}}),
+        ({"given": 1}, {"state_dir": 1}),
+        ({"disks": {"seed": "yesterday"}}, {"machine": 1}),
+        ({"lun_maps": [[[]]]}, {"other": {"state_dir": "/other"}}),
     ],
 )
 async def test_server_starts_and_replaces_an_invalid_place(tmp_path, hosts, place):

@@ -1,12 +1,13 @@
 """A server that is killed with writes in flight has stored all that it acknowledged."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from tests.support.protocol.peer import Peer
-from tests.support.servers.server import Setup, serving
+from tests.support.servers.server import Setup, serving, wait_for_host_record
 from tests.support.storage.vhdx_disks import child_of_full_image
 
 BLOCKS = 8
@@ -24,10 +25,13 @@ def lba_of(number):
     return number * 33 * BLOCKS
 
 
-async def write_until_killed(process, address, *, fua, awaits_close=True):
+async def write_until_killed(process, address, wait_for_record, *, fua, awaits_close=True):
     """Return the numbers of the writes that were acknowledged."""
     with await Peer.connect(address) as peer:
         await (await peer.log_in()).ready()
+        if not fua:
+            assert not (await peer.command(write_16(BLOCKS, BLOCKS), data=data_of(0))).status
+            await asyncio.to_thread(wait_for_record)
         numbers = {}
         before = len(peer.finished)
         for number in range(ACKNOWLEDGED + DEPTH):
@@ -63,7 +67,8 @@ def test_acknowledged_writes_survive_a_kill(tmp_path, io_engine, name, fua):
         child_of_full_image(tmp_path / name, 16 << 20)
     setup = Setup({"disk": {"path": name, "size": "16MiB"}})
     with serving(setup, tmp_path, command=io_engine.command or None) as server:
-        numbers = asyncio.run(write_until_killed(server.process, server.address, fua=fua))
+        wait = partial(wait_for_host_record, tmp_path / "state")
+        numbers = asyncio.run(write_until_killed(server.process, server.address, wait, fua=fua))
     assert len(numbers) >= ACKNOWLEDGED // 2
     with serving(setup, tmp_path) as server:
         asyncio.run(read_back(server.address, numbers))

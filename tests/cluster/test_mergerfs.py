@@ -1,5 +1,7 @@
 """Power cuts below mergerfs, which ignores RWF_DSYNC and the sync of a directory."""
 
+import asyncio
+
 import pytest
 
 from pyiscsi_target.client import Portal, Session
@@ -7,7 +9,7 @@ from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.open import open_image
-from tests.support.servers.server import TARGET, Setup, serving
+from tests.support.servers.server import TARGET, Setup, serving, wait_for_host_record
 from tests.support.storage.images import MIB
 from tests.support.system.mergerfs import mergerfs
 from tests.support.system.power_cut import cut_power
@@ -29,6 +31,8 @@ async def test_fua_writes_after_cached_writes_survive_a_power_cut(tmp_path, name
             async with Session.connect(Portal(*server.address), TARGET) as session:
                 await session.ready(0)
                 await session.write(0, FIRST_LBA, b"o" * len(DATA), fua=True)  # allocates them
+                await session.write(0, 0, b"c" * BLOCK)
+                await asyncio.to_thread(wait_for_host_record, tmp_path / "state")
                 await session.write(0, 0, b"c" * MIB)
                 for at in range(0, len(DATA), BLOCK):
                     await session.write(0, FIRST_LBA + at // BLOCK, DATA[at : at + BLOCK], fua=True)

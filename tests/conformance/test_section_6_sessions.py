@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyiscsi_target.disks.host_record import HostRecord
 from pyiscsi_target.iscsi.constants import LoginStatus
 from pyiscsi_target.iscsi.keys import Limits, Parameters
 from pyiscsi_target.iscsi.target.login import LoginError, LoginOptions, LoginResult
@@ -59,7 +60,7 @@ class Server:
     def __post_init__(self):
         running = make_running_config(TARGET_NAME, OTHER_TARGET)
         running.devices = dict.fromkeys(running.devices, self.device)
-        self.registry = SessionRegistry(running)
+        self.registry = SessionRegistry(running, HostRecord())
 
     def log_in(
         self, isid=ISID, tsih=0, cid=0, *, target=TARGET_NAME, initiator=INITIATOR_NAME, group=1

@@ -7,6 +7,7 @@ the same kind if they differ only in their LBA and their numbering.
 
 import random
 import struct
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import CommandFlag
+from pyiscsi_target.scsi.sense import Asc, SenseKey
 from tests.conformance.windows_disks import logical_unit_designators, mode_pages
 from tests.conformance.windows_initiator import (
     DISCOVERY_KEYS,
@@ -123,6 +125,10 @@ CD_COMMANDS = (
     Recorded( 1160, 0, 0xC0, 65536, "28 00 0000A238 00 0020 00"),    # READ(10)
 )
 # fmt: on
+
+# The disk capture reads block 0 only in its first second, but the capacity until its end.
+LAST_READ_OF_BLOCK_0 = 260  # the frame
+LAST_READ_CAPACITY = Recorded(77520, 5, 0xC1, 8, "25 00 00000000 00 0000 00")
 
 # The sizes are those in the captures. The disk capture has no LUN 0.
 DISKS = {
@@ -309,7 +315,7 @@ DATA_CHECKS = {
 
 
 async def replay(session, units, commands):
-    """Send each command, which must succeed and return the correct data. Then log out."""
+    """Send each command, which must succeed and return the correct data."""
     for command in commands:
         options = {"lun": command.lun, "attribute": command.flags & ATTRIBUTE_MASK}
         if command.flags & CommandFlag.READ:
@@ -320,7 +326,6 @@ async def replay(session, units, commands):
             await session.run(command.cdb, data=data, **options)
         else:
             await session.run(command.cdb, **options)
-    await session.log_out()
 
 
 def reads_among(commands):
@@ -350,11 +355,48 @@ async def test_recorded_commands_succeed_on_disks(tmp_path, immediate_data):
         await session.log_in()
         session.sends_immediate_data = immediate_data
         await replay(session, units, DISK_COMMANDS)
+        await session.log_out()
 
         for command in writes_among(DISK_COMMANDS):
             cdb = read_16(command.lba, command.length_bytes // 512)
             data = await other_host.run(cdb, command.length_bytes, lun=command.lun)
             assert data == units[command.lun].content(command)
+
+
+@asynccontextmanager
+async def stale_session(directory):
+    """Yield a new session of a host that is stale on all disks, and their units."""
+    units = {
+        lun: Unit(DIRECT_ACCESS, DISKS[name]["size"] // 512, 512) for lun, name in LUNS.items()
+    }
+    for command in reads_among(DISK_COMMANDS):
+        unit = units[command.lun]
+        unit.blocks |= dict.fromkeys(unit.lbas(command), bytes(512))
+    config = config_of(directory, disks=DISKS, targets={TARGET: {"luns": LUNS}})
+    async with serving(config, directory) as live:
+        live.make_stale(INITIATOR)
+        session = WindowsSession(await live.connect())
+        await session.log_in()
+        yield session, units
+
+
+async def test_recorded_boot_of_a_stale_host_gets_no_error(tmp_path):
+    async with stale_session(tmp_path) as (session, units):
+        await replay(session, units, DISK_COMMANDS)
+
+
+@pytest.mark.slow
+async def test_recorded_commands_after_the_boot_leave_a_host_stale(tmp_path):
+    """The writes come last, because nothing ends the staleness after a refused write."""
+    later = [command for command in DISK_COMMANDS if command.frame > LAST_READ_OF_BLOCK_0]
+    writes = writes_among(later)
+    async with stale_session(tmp_path) as (session, units):
+        others = [command for command in (*later, LAST_READ_CAPACITY) if command not in writes]
+        await replay(session, units, others)
+        for command in writes:
+            data = bytes(command.length_bytes)
+            response = await session.send(command.cdb, data=data, lun=command.lun)
+            assert response.sense == (SenseKey.DATA_PROTECT, *Asc.WRITE_PROTECTED.value)
 
 
 async def test_recorded_commands_succeed_on_a_dvd_drive(tmp_path):
@@ -369,3 +411,4 @@ async def test_recorded_commands_succeed_on_a_dvd_drive(tmp_path):
         session = WindowsSession(await live.connect())
         await session.log_in()
         await replay(session, {0: drive}, CD_COMMANDS)
+        await session.log_out()

@@ -15,7 +15,7 @@ from tests.support.storage.logical_unit import make_disk
 BEFORE = DiskConfig(path="data.img")
 NEW_PATH = {"path": "other.img"}
 NO_CACHE = {"write_cache": False}
-NEW_DISK = {"reopened", "new_files", "exchanged"}
+NEW_DISK = {"reopened", "new_files", "exchanged", "with_other_file"}
 
 
 @dataclass(eq=False)
@@ -63,7 +63,7 @@ def outcome(disk, edit=None, **request):
         ({}, set()),
         (NO_CACHE, {"changed_online"}),
         ({"io_route": "threads"}, {"reopened"}),
-        (NEW_PATH, {"reopened", "exchanged"}),
+        (NEW_PATH, {"reopened", "exchanged", "with_other_file"}),
     ],
 )
 def test_only_some_settings_reopen_a_disk(edit, expected):

@@ -47,9 +47,10 @@ async def apply_remedy(alert):
     return await command(*shlex.split(alert["command"])[1:])
 
 
-async def use_disk(session):
+async def use_disk(live, session):
     await session.ready(0)
     await session.ready(1)
+    await live.record_writers()
     await Reservations(session, 0).register(1)
     await Reservations(session, 0).reserve(1, ReservationType.WRITE_EXCLUSIVE)
     await session.write(0, 0, FLUSHED)
@@ -57,19 +58,25 @@ async def use_disk(session):
     await session.write(0, 8, UNFLUSHED)
 
 
-async def assert_only_lost_writes_remain(live):
-    await live.until(lambda: bool(live.app.alerts.find()))
+async def assert_writable_only_after_a_new_login(live, session):
+    """The session is older than the loss, so its read of block 0 is not a fresh start."""
+    assert (0x28, 0) in await session.ready(0)
+    assert await session.read(0, 0, 8) == FLUSHED
+    with pytest.raises(CommandFailed, match="DATA PROTECT"):
+        await session.write(0, 8, FLUSHED)
+    with pytest.raises(CommandFailed, match="DATA PROTECT"):
+        await session.flush(0)
     assert [(one.kind, one.initiator) for one in live.app.alerts.find()] == [
         ("writes_lost", INITIATOR)
     ]
-
-
-async def assert_works_again(session):
-    assert (0x28, 0) in await session.ready(0)
-    assert await session.read(0, 0, 8) == FLUSHED
-    await session.write(0, 8, FLUSHED)
-    await session.flush(0)
-    assert await Reservations(session, 0).read_reservation() is not None
+    assert len(live.events("login")) == 1
+    await session.close()
+    async with Session.connect(Portal(*live.address()), TARGET, session.initiator) as fresh:
+        await fresh.ready(0)
+        await fresh.write(0, 8, FLUSHED)
+        await fresh.flush(0)
+        assert await Reservations(fresh, 0).read_reservation() is not None
+    assert not live.app.alerts.find()
 
 
 @pytest.mark.exhaustive(after=1)
@@ -84,7 +91,7 @@ async def test_remounted_drive_blocks_no_change_and_is_reopened_on_request(tmp_p
             log_in(live) as session,
         ):
             live.allowed_error = EXPECTED_ERRORS
-            await use_disk(session)
+            await use_disk(live, session)
             unplug(mounted)
             plug_in(mounted)
             await change(file, "allow", "iqn.2026-11.example.test:new")
@@ -102,9 +109,7 @@ async def test_remounted_drive_blocks_no_change_and_is_reopened_on_request(tmp_p
             result = await apply_remedy(alert)
             assert result.exit_code == 0, result.output
             assert "not flushed" in result.stderr
-            await assert_works_again(session)
-            await assert_only_lost_writes_remain(live)
-            assert len(live.events("login")) == 1
+            await assert_writable_only_after_a_new_login(live, session)
 
 
 @pytest.mark.slow
@@ -117,13 +122,13 @@ async def test_reopening_releases_a_file_system_that_could_not_be_mounted_twice(
             log_in(live) as session,
         ):
             live.allowed_error = EXPECTED_ERRORS
-            await use_disk(session)
+            await use_disk(live, session)
             unplug(mounted)
             (alert,) = await alerts(live, file)
             assert "cannot be opened yet" in (await apply_remedy(alert)).stderr
             plug_in(mounted)
             await live.app._disks.by_name["usb"].open_now()
-            await assert_works_again(session)
+            await assert_writable_only_after_a_new_login(live, session)
 
 
 @pytest.mark.slow
@@ -132,15 +137,14 @@ async def test_disk_whose_flushes_fail_is_reopened_without_a_restart(tmp_path):
     disks = {"data": {"path": "data.vhdx", "size": 8 * MIB}} | OTHER
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live, log_in(live) as session:
         live.allowed_error = EXPECTED_ERRORS
-        await use_disk(session)
+        await use_disk(live, session)
         image = next(image_chain(live.app._units["data"].store))
         image.file.durability.fail_from_now_on(OSError(errno.EIO, os.strerror(errno.EIO)))
         with pytest.raises(CommandFailed):
             await session.flush(0)
         (alert,) = await alerts(live, file)
         assert (await apply_remedy(alert)).exit_code == 0
-        await assert_works_again(session)
-        await assert_only_lost_writes_remain(live)
+        await assert_writable_only_after_a_new_login(live, session)
 
 
 @pytest.mark.slow
@@ -149,7 +153,7 @@ async def test_replaced_file_is_served_only_after_a_reload(tmp_path):
     disks = {"data": {"path": "data.img", "size": MIB}} | OTHER
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live, log_in(live) as session:
         live.allowed_error = EXPECTED_ERRORS
-        await use_disk(session)
+        await use_disk(live, session)
         (tmp_path / "new.img").write_bytes(bytes(MIB))
         (tmp_path / "new.img").replace(tmp_path / "data.img")
         await change(file, "allow", "iqn.2026-11.example.test:new")

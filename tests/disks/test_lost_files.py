@@ -497,7 +497,8 @@ async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, monkeypat
         assert not (await peer.command(write_16(1, 1), data=bytes(512))).status
         lose(chain.two)
         await chain.fails(f"backups restore {tmp_path}/backups data")
-        await chain.succeeds(f"backups restore {tmp_path}/backups data --connected")
+        async with peer.responding():
+            await chain.succeeds(f"backups restore {tmp_path}/backups data --connected")
         assert synced == {chain.image.parent: chain.image.stat().st_ino}
         assert (await peer.command(read_16(0, 1), read_bytes=512)).status  # a unit attention
         assert await chain.alerts() == []

@@ -259,9 +259,10 @@ async def test_accept_device_switches_a_disk_that_is_being_served(tmp_path, loop
         if is_connected:
             peer = await live.log_in()
             assert (await request(config, "accept_device", dry_run=True))["harmful"]
-            with pytest.raises(ControlError, match="still served from the old device"):
-                await request(config, "accept_device")
-            await request(config, "accept_device", force=True)
+            async with peer.responding():
+                with pytest.raises(ControlError, match="still served from the old device"):
+                    await request(config, "accept_device")
+                await request(config, "accept_device", force=True)
             assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         else:
             await request(config, "accept_device")

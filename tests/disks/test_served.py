@@ -18,7 +18,6 @@ from pyiscsi_target.disks import disk as served_disk
 from pyiscsi_target.disks import file as disk_file
 from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.disks.disk import settings_of
-from pyiscsi_target.scsi.sense import Asc
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import (
     Capabilities,
@@ -36,7 +35,6 @@ from tests.support.frontends.disk_commands import done, refused
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB, config_of, run_on_server_loop, serving
 from tests.support.storage.images import sparse_image
-from tests.support.storage.logical_unit import make_nexus
 from tests.support.storage.store import MemoryStore
 from tests.support.system.loop_device import loop_device
 from tests.support.system.process import run_tool
@@ -434,7 +432,10 @@ async def test_child_of_a_golden_image_supports_snapshots(tmp_path, suffix):
         assert await read(peer, 0) == b"two"
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         assert await read(await live.log_in(), 0) == b"two"
-        await asyncio.to_thread(ask, state_dir, "restore", disks=["a"], snapshot="one", force=True)
+        async with live.responding():
+            await asyncio.to_thread(
+                ask, state_dir, "restore", disks=["a"], snapshot="one", force=True
+            )
         assert await read(await live.log_in(), 0) == b"one"
 
 
@@ -622,19 +623,6 @@ def test_default_physical_block_size_is_at_most_4_kib(keys, prefers_bytes, shown
     config = DiskConfig.model_validate({"path": "a.img", **keys})
     store = MemoryStore(MIB, capabilities=Capabilities(physical_block_bytes=prefers_bytes))
     assert settings_of(config, store).physical_block_size == shown_bytes
-
-
-async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache(tmp_path):
-    disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("first", "second", "uncached")}
-    disks["uncached"]["write_cache"] = False
-    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
-        served = live.app._disks
-        for name, disk in served.by_name.items():
-            nexus = make_nexus(f"user-of-{name}")
-            disk.unit.attach(nexus, Asc.POWER_ON_OCCURRED)
-            served.note_lost_writes(disk)
-            disk.unit.detach(nexus)
-        assert served.lost_writers == {"user-of-first", "user-of-second"}
 
 
 @pytest.mark.slow

@@ -37,6 +37,7 @@ async def lab(tmp_path, data):
     ):
         for lun in (QUORUM, DATA):
             await node.ready(lun)
+        await live.record_writers()
         yield live, node
 
 

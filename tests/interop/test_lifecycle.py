@@ -1,5 +1,6 @@
 """A server process starts, fails to start, stops, or is killed without losing data."""
 
+import asyncio
 import signal
 import socket
 from pathlib import Path
@@ -8,7 +9,14 @@ import pytest
 
 from pyiscsi_target.client import Portal, Session
 from tests.support.protocol.peer import Peer
-from tests.support.servers.server import ROOT, TARGET, Setup, events, serve_command
+from tests.support.servers.server import (
+    ROOT,
+    TARGET,
+    Setup,
+    events,
+    serve_command,
+    wait_for_host_record,
+)
 from tests.support.servers.shipped_configs import shipped_config
 from tests.support.storage.images import MIB
 from tests.support.system.process import child, run_tool, tool
@@ -63,6 +71,8 @@ async def test_a_second_server_on_the_same_image_waits_until_the_first_is_dead(s
     data = b"acknowledged".ljust(512, b"\0")
     async with Session.connect(Portal(*first.address), TARGET) as session:
         await session.ready(0)
+        await session.write(0, 0, bytes(512))
+        await asyncio.to_thread(wait_for_host_record, tmp_path / "server0" / "state")
         await session.write(0, 0, data)
     first.process.kill()
     second.process.wait_for_line("event=disk_back")

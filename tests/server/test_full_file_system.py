@@ -37,6 +37,7 @@ async def test_flushes_succeed_after_space_was_freed_during_fua_writes(
             Session.connect(Portal(*live.address()), TARGET) as session,
         ):
             await session.ready(0)
+            await live.record_writers()
             for lba in range(0, 4096, 256):  # so much dirty data that each write syncs on its own
                 await session.write(0, lba, bytes(256 * BLOCK))
             await asyncio.to_thread(fill_up, mounted)

@@ -9,6 +9,7 @@ import pytest
 
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.disks.host_record import HostRecord
 from pyiscsi_target.iscsi.constants import LoginStatus, TaskManagement
 from pyiscsi_target.iscsi.keys import Limits, Parameters
 from pyiscsi_target.iscsi.target.login import LoginOptions, LoginResult
@@ -145,7 +146,7 @@ async def test_registry_stays_consistent_in_any_order_of_logins():
     """There is at most one session, with an open connection, and only its nexus is attached."""
     for seed in range(300):
         source = random.Random(seed)
-        registry = SessionRegistry(make_running_config(TARGET))
+        registry = SessionRegistry(make_running_config(TARGET), HostRecord())
         device = registry.running.devices[TARGET]
         connections: list[FakeConnection] = []
         for _ in range(10):

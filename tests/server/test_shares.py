@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.backup.output_file import OutputFile
-from pyiscsi_target.client import ClientError, Portal, Session
+from pyiscsi_target.client import ClientError, CommandFailed, Portal, Session
 from pyiscsi_target.disks import watch
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file import file_system, locks, new_file
@@ -269,6 +269,10 @@ async def test_only_a_lost_handle_makes_a_disk_need_reopening(smb, tmp_path, ima
         assert ("--force" in (await succeeds("status", config)).output) == is_lost
         assert bool((await result_of(config, "reload", "--force"))["changes"]) == is_lost
         await session.ready(0)
+        if is_lost:
+            with pytest.raises(CommandFailed, match="DATA PROTECT"):
+                await session.write(0, 1, NEW, fua=True)
+            await succeeds("reservations", config, "--clear-lost", *live.app._units["data"].hosts)
         await session.write(0, 1, NEW, fua=True)
         assert await session.read(0, 0, 2) == OLD + NEW
 

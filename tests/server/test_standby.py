@@ -40,7 +40,8 @@ async def test_a_standby_server_waits_during_snapshots(tmp_path, suffix):
                 assert not (await peer.command(write_16(0, 1), data=kept.ljust(512, b"\0"))).status
                 await request("snapshot")
                 assert not (await peer.command(write_16(0, 1), data=lost.ljust(512, b"\0"))).status
-                await request("restore", force=True)
+                async with peer.responding():
+                    await request("restore", force=True)
                 await peer.ready()
                 data = (await peer.command(read_16(0, 1), read_bytes=512)).data
                 assert data.rstrip(b"\0") == kept

@@ -1,6 +1,7 @@
 """The journal of a VHDX child on Windows' own Python: on Windows, or under Wine."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -8,7 +9,7 @@ from tests.cluster.test_kill_during_writes import read_back, write_until_killed
 from tests.support.servers.server import TARGET
 from tests.support.storage.images import MIB
 from tests.support.storage.vhdx_disks import child_of_full_image
-from tests.windows.server import serving
+from tests.windows.server import serving, wait_for_host_record
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
@@ -30,11 +31,13 @@ def test_acknowledged_write_back_writes_survive_a_kill(windows, tmp_path, io_rou
     child_of_full_image(tmp_path / "child.vhdx", 16 * MIB)
     config, journal = tmp_path / "lab.toml", tmp_path / "child.vhdx.journal"
     config.write_text(CONFIG.format(io_route=io_route, target=TARGET), "utf-8")
+    wait = partial(wait_for_host_record, windows, windows.path(config))
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         with serving(windows, windows.path(config)) as (server, portal):
             address = portal.host, portal.port
             # Under Wine, the connection of a killed process does not always close.
-            numbers = runner.run(write_until_killed(server, address, fua=False, awaits_close=False))
+            writing = write_until_killed(server, address, wait, fua=False, awaits_close=False)
+            numbers = runner.run(writing)
         assert numbers
         assert journal.exists()
         with serving(windows, windows.path(config)) as (server, portal):

@@ -10,7 +10,7 @@ from pyiscsi_target.client import Session
 from tests.support.servers.server import TARGET, Setup, toml_document
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.vhdx_disks import child_of_full_image
-from tests.windows.server import START_S, serving
+from tests.windows.server import START_S, serving, wait_for_host_record
 
 SIZE, RECORD_BYTES = 64 * MIB, 256 * KIB
 
@@ -52,6 +52,8 @@ async def kill_during_first_writes(windows, directory):
         with serving(windows, config) as (server, portal):
             session = await Session.connect(portal, TARGET)
             await session.ready(0)
+            await session.write(0, 0, old)
+            await asyncio.to_thread(wait_for_host_record, windows, config)
             hosts = (host(session, server, kill_at) for _ in range(16))
             await asyncio.gather(*hosts, return_exceptions=True)
             await session.close()

@@ -4,7 +4,7 @@ import asyncio
 import filecmp
 import random
 import shutil
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from itertools import count
 from tempfile import TemporaryDirectory
 
@@ -48,7 +48,9 @@ class Lab:
 
     async def request(self, request, name, **arguments):
         directory = self.live.app.running.config.server.state_dir
-        await asyncio.to_thread(ask, directory, request, disks=["data"], snapshot=name, **arguments)
+        options = {"disks": ["data"], "snapshot": name, **arguments}
+        async with self.peer.responding() if request == "restore" else nullcontext():
+            await asyncio.to_thread(ask, directory, request, **options)
 
     async def write(self):
         offset = self._random.randrange(0, SIZE, 9 * RECORD_BYTES)

@@ -157,7 +157,7 @@ async def test_plain_restore_keeps_the_reservations_and_suggests_the_option(tmp_
         preview = await change(cluster.config, *RESET[:-1], "--dry-run")
         assert "will be kept, although they differ" in preview["warnings"][0]
         (warning,) = (await change(cluster.config, *RESET[:-1], "--force"))["warnings"]
-        assert "stop the nodes first" in warning
+        assert "checkpoints, stop them" in warning
         assert "--force" not in warning
         assert cluster.unit.reservations.holder_name == RIVAL
         await succeeds(*shlex.split(warning.partition("run: pyiscsi-target")[2]))

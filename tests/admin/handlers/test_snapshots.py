@@ -114,7 +114,8 @@ async def test_restore_reverts_the_data_and_needs_force_with_sessions(tmp_path):
         ):
             await request(live, "restore", disks=["quorum", "data"], snapshot="start")
         assert await read(peer, 0) == 2
-        await request(live, "restore", disks=["quorum", "data"], snapshot="start", force=True)
+        async with peer.responding():
+            await request(live, "restore", disks=["quorum", "data"], snapshot="start", force=True)
         for lun in (0, 1):
             assert (await peer.command(bytes(6), lun=lun)).asc == (0x28, 0x00)
             assert await read(peer, lun) == 1
@@ -146,7 +147,8 @@ async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content
         restore = asyncio.create_task(
             request(live, "restore", disks=["data"], snapshot="zero", force=True)
         )
-        await asyncio.to_thread(copying.wait, 10)
+        async with peer.responding():
+            await asyncio.to_thread(copying.wait, 10)
         old = b"\1" * 512
         waiting = []
         for lba in range(3):
@@ -165,6 +167,9 @@ async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content
             assert (await peer.finish(one)).asc == (0x27, 0x00)
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(4)] == [0, 0, 0, 0]
+        assert (await peer.command(write_16(0, 1), data=old)).asc == (0x27, 0x00)  # it is stale
+        await peer.log_out()
+        peer = await live.log_in()
         assert not (await peer.command(write_16(0, 1), data=old)).status
         assert not tasks.slow_path
 
@@ -177,7 +182,8 @@ async def test_a_restore_also_restores_the_size(tmp_path):
         await request(live, "snapshot", disks=["data"], snapshot="small")
         await request(live, "resize", disk="data", size_bytes=2 * MIB)
         await request(live, "snapshot", disks=["data"], snapshot="large")
-        await request(live, "restore", disks=["data"], snapshot="small", force=True)
+        async with peer.responding():
+            await request(live, "restore", disks=["data"], snapshot="small", force=True)
         await peer.ready()
         assert live.app._units["data"].block_count == MIB // 512
         assert (await peer.command(read_16(MIB // 512, 1), read_bytes=512)).asc == (0x21, 0x00)
@@ -260,7 +266,8 @@ async def test_vhd_and_vhdx_snapshots_preserve_data_under_load(tmp_path, suffix)
         assert [await read(peer, 0, lba) for lba in range(6)] == [5, 1, 2, 3, 4, 5]
         await request(live, "delete-snapshot", disks=["data"], snapshot="s1")  # the parent of s2
         assert [await read(peer, 0, lba) for lba in range(6)] == [5, 1, 2, 3, 4, 5]
-        await request(live, "restore", disks=["data"], snapshot="s2", force=True)
+        async with peer.responding():
+            await request(live, "restore", disks=["data"], snapshot="s2", force=True)
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
         with pytest.raises(ControlError, match="has several branches"):

@@ -223,7 +223,8 @@ async def test_path_of_a_missing_disk_can_change_without_force(tmp_path):
         live.allowed_error = "disk_not_ready"
         peer = await (await live.connect()).log_in(TARGET)
         disks = {**DISKS, "a": {"path": "moved.img"}}
-        assert (await reload(live, tmp_path, disks=disks, targets=TARGETS))["applied"]
+        async with peer.responding():
+            assert (await reload(live, tmp_path, disks=disks, targets=TARGETS))["applied"]
         await peer.ready()
 
 
@@ -394,7 +395,8 @@ async def test_queued_writes_never_reach_the_new_file_of_a_disk(tmp_path):
         asked = asyncio.create_task(
             reload(live, tmp_path, force=True, disks=disks, targets=TARGETS)
         )
-        await live.until(lambda: bool(tasks.slow_path))
+        async with peer.responding():
+            await live.until(lambda: bool(tasks.slow_path))
         await peer.send(*writes[1:])
         await live.until(lambda: len(tasks.unfinished) == len(writes))
         store.gate.set()
@@ -463,8 +465,9 @@ async def test_failed_reload_changes_nothing(tmp_path, harm):
         peer = await live.log_in()
         assert not await write(peer, b"mine")
         tables = {"disks": DISKS, "targets": {OTHER: {"luns": {0: "b"}}}, **harm(tmp_path)}
-        with pytest.raises(ControlError, match="nothing has changed"):
-            await reload(live, tmp_path, force=True, **tables)
+        async with peer.responding():
+            with pytest.raises(ControlError, match="nothing has changed"):
+                await reload(live, tmp_path, force=True, **tables)
         assert live.app.running.config is config
         assert {(0x28, 0)} >= set(await attentions_of(peer))
         assert await read(peer) == b"mine"

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import socket
 import struct
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import Any, Self
 
 from pyiscsi_target.client import LoginRefused, Portal
@@ -51,6 +51,7 @@ INITIATOR = "iqn.2026-11.example.test:host"
 ISID = bytes.fromhex("400001370000")
 SEGMENT_LENGTH = 262144  # bytes of a Data-Out's data segment
 PATIENCE_S = 10.0  # the timeout for anything that must happen
+_POLL_S = 0.005
 
 PREFERRED_KEYS = {
     "HeaderDigest": "None",
@@ -395,6 +396,31 @@ class Peer:
         with contextlib.suppress(ConnectionError):
             while True:
                 await self.receive_one()
+
+    @contextlib.asynccontextmanager
+    async def responding(self) -> AsyncIterator[None]:
+        """Receive PDUs during the block, and so answer pings like a host that is running.
+
+        The block may send, but must not receive.
+        """
+        has_ended = asyncio.Event()
+
+        async def respond() -> None:
+            with contextlib.suppress(ConnectionError):
+                while not has_ended.is_set():  # cancelling could interrupt it within a PDU
+                    try:
+                        self.socket.recv(1, socket.MSG_PEEK)
+                    except BlockingIOError:
+                        await asyncio.sleep(_POLL_S)
+                    else:
+                        await self.receive_one()
+
+        responses = asyncio.create_task(respond())
+        try:
+            yield
+        finally:
+            has_ended.set()
+            await responses
 
     def _end(self, pdu: Any, data: bytes) -> None:
         self.finished.append(pdu.itt)

@@ -15,6 +15,7 @@ from pyiscsi_target.app import Application
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.model import Config
 from pyiscsi_target.scsi.scheduling.slow_path import Reason
+from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.storage.base import BackingStore, Buffer
 from pyiscsi_target.storage.filters import FilterStore
 from pyiscsi_target.util.event_loop import PollingEventLoop
@@ -141,6 +142,15 @@ class Live:
         peer = await (await self.connect(**options)).log_in(target, **more)
         return await peer.ready() if target is not None else peer
 
+    @contextlib.asynccontextmanager
+    async def responding(self) -> AsyncIterator[None]:
+        """Let all open peers answer pings during the block. See `Peer.responding`."""
+        async with contextlib.AsyncExitStack() as stack:
+            for peer in self.peers:
+                if peer.socket.fileno() >= 0:
+                    await stack.enter_async_context(peer.responding())
+            yield
+
     def hold(self, disk: str = "disk", held_from: int = 0) -> HeldStore:
         """Make the reads and writes of a disk wait, at most until the end of `serving`."""
         unit = self.app._units[disk]
@@ -148,6 +158,21 @@ class Live:
         unit.store = store
         self._held_stores.append(store)
         return store
+
+    async def record_writers(self) -> None:
+        """Record the connected hosts as writers. Until then, their writes are written through."""
+        for unit in self.app._units.values():
+            for nexus in unit.attentions.nexuses:
+                unit.stale_hosts.may_cache(nexus)
+        await self.app._disks.hosts.save()
+        for unit in self.app._units.values():
+            for nexus in unit.attentions.nexuses:  # or its next write would take the slow path
+                assert unit.stale_hosts.may_cache(nexus)
+
+    def make_stale(self, *hosts: str) -> None:
+        """Make hosts stale on every disk, as if they had been away during a restore."""
+        for unit in self.app._units.values():
+            unit.stale_hosts.mark(hosts, Cause.CONTENT_REPLACED, unit.attentions.nexuses)
 
     def exhaust_memory(self) -> None:
         """Exhaust the memory budget, so that connections must take turns exceeding it."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from pyiscsi_target.admin.control import ask
 from tests.support.system.process import Child, child
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -133,6 +134,15 @@ def serving(
             status = process.stop()
             assert status == 0, f"drained with exit {status}:\n{process.output}"
         assert not process.matches(r"event=internal_error\b"), process.output
+
+
+def wait_for_host_record(state_dir: Path) -> None:
+    """Wait until a server process caches the writes of the hosts that have already written.
+
+    The file lists a writer before its save has finished, so watching it is not enough. The request
+    to clear a host, even an unknown one, returns when all changes to the record are durable.
+    """
+    ask(state_dir, "writes_checked", initiator="iqn.2026-11.example.test:unknown")
 
 
 def events(process: Child, name: str) -> list[dict[str, str]]:

@@ -118,7 +118,7 @@ async def test_tree_shows_the_position_and_a_dialog_uses_its_time_zone(tmp_path,
 
 
 @pytest.mark.timeout(300)
-async def test_reservations_are_restored_by_default_only_if_that_needs_no_force(tmp_path, browser):
+async def test_reservations_are_restored_only_with_the_switch_for_checkpoints(tmp_path, browser):
     lab = Lab(tmp_path, server={"web": "127.0.0.1:0"})
     with lab.serving() as server:
         url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
@@ -131,7 +131,7 @@ async def test_reservations_are_restored_by_default_only_if_that_needs_no_force(
             await reservations.clear(1)
         async with open_page(browser, url) as page:
             dialog = page.get_by_role("dialog")
-            switch = dialog.get_by_role("switch", name="Restore the reservations too")
+            switch = dialog.get_by_role("switch", name="resume from checkpoints")
             await go_to(page, "Disks")
             async with lab.session():
                 await press(page, "Restore 2 disks")
@@ -142,7 +142,10 @@ async def test_reservations_are_restored_by_default_only_if_that_needs_no_force(
                 await press(dialog, "Cancel")
 
             await press(page, "Restore 2 disks")
-            await expect(switch).to_be_checked()
+            await expect(dialog).to_contain_text("although they differ")
+            await expect(switch).not_to_be_checked()
+            await switch.click()
+            await expect(dialog).not_to_contain_text("although they differ")
             await complete(page)
             assert server.process.wait_for_line("event=reservation_changed disk=a action=restore")
 
@@ -167,23 +170,23 @@ async def test_restore_becomes_available_when_silent_sessions_close(tmp_path, br
             await go_to(page, "Disks")
             await press(page, "Restore 2 disks")
             await expect(dialog).to_contain_text("not responding")
-            await expect(dialog.get_by_role("switch")).to_be_checked()
+            await expect(dialog.get_by_role("switch")).not_to_be_checked()
             await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()
-            for text in ("will be lost", "must discard", "paused or saved"):
+            for text in ("will be lost", "must discard"):
                 await expect(dialog.get_by_text(text)).to_have_count(1)
             node.close()
             await expect(dialog).not_to_contain_text("must discard")  # it may log in again
             await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()
             await expect(dialog.get_by_role("button", name="Restore")).to_be_enabled()
-            await expect(dialog.get_by_role("switch")).to_be_checked()
+            await expect(dialog.get_by_role("switch")).not_to_be_checked()
             await expect(dialog).to_contain_text("No sessions will be affected")
             await complete(page)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("is_touched", [False, True])
-async def test_only_an_untouched_switch_follows_the_sessions(tmp_path, browser, is_touched):
+@pytest.mark.parametrize("is_on", [False, True])
+async def test_switch_keeps_its_position_while_the_sessions_change(tmp_path, browser, is_on):
     lab = Lab(tmp_path, server={"web": "127.0.0.1:0", "ping_interval_s": 3000})
     with lab.serving() as server:
         url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
@@ -194,16 +197,15 @@ async def test_only_an_untouched_switch_follows_the_sessions(tmp_path, browser, 
             await go_to(page, "Disks")
             await press(page, "Restore 2 disks")
             await expect(switch).not_to_be_checked()
-            if is_touched:
-                for _ in range(2):
-                    await switch.click()
-                    await expect(force).to_be_enabled()
+            if is_on:
+                await switch.click()
+                await expect(force).to_be_enabled()
             node._connected._transport.pause_reading()  # it has lost power
             await expect(dialog).to_contain_text("not responding")
-            await expect(switch).to_be_checked(checked=not is_touched)
+            await expect(switch).to_be_checked(checked=is_on)
             node._connected._transport.resume_reading()
             await expect(dialog).to_contain_text("in use by")
-            await expect(switch).not_to_be_checked()
+            await expect(switch).to_be_checked(checked=is_on)
 
 
 @pytest.mark.exhaustive

@@ -312,7 +312,8 @@ async def test_web_ui_restores_an_earlier_disk_only_from_the_backup_that_was_cho
         await live.log_in()
         with pytest.raises(ExpectedError, match="earlier disk"):
             await asyncio.to_thread(restore, lab.destination)
-        await asyncio.to_thread(restore, backup, force=True)
+        async with live.responding():
+            await asyncio.to_thread(restore, backup, force=True)
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
 
 
