@@ -4,7 +4,8 @@ Tests whether this Windows machine works with pyiscsi-target disks.
 
 .DESCRIPTION
 Unpacks the Windows package into a temporary folder, serves three disks on this machine, and uses them with
-Microsoft's initiator, NTFS and ReFS, under load, and after the server is killed. It tests ODX
+Microsoft's initiator, NTFS and ReFS, under load, and after the server is killed. It reports the
+commands that Windows sends after a reconnect, which the rule for stale hosts depends on. It tests ODX
 and a DVD drive, and measures both I/O routes, including during a shadow copy of the server's volume.
 On Windows Server, one disk also becomes the witness of a failover cluster, and one is used over two
 paths. The script also installs, upgrades and uninstalls the package, unless it is already installed,
@@ -49,6 +50,7 @@ $parts = Join-Path $PSScriptRoot 'windows'
 . (Join-Path $parts 'evidence.ps1')
 . (Join-Path $parts 'login.ps1')
 . (Join-Path $parts 'disk.ps1')
+. (Join-Path $parts 'reconnect.ps1')
 . (Join-Path $parts 'optional.ps1')
 . (Join-Path $parts 'routes.ps1')
 . (Join-Path $parts 'cluster.ps1')
@@ -63,7 +65,7 @@ if ($packages.Count -ne 1) { throw "$Zip must match exactly one file" }
 if (Test-Path $Folder) { throw "$Folder already exists; specify another -Folder" }
 $null = New-Item -ItemType Directory $Folder
 $lab = New-Lab -Zip $packages[0].ProviderPath -Folder (Resolve-Path $Folder).Path -Yes:$Yes -DiskSpd $DiskSpd
-$steps = @($serverSteps) + $traceSteps + $loginSteps + $diskSteps + $optionalSteps + $routeSteps
+$steps = @($serverSteps) + $traceSteps + $loginSteps + $diskSteps + $reconnectSteps + $optionalSteps + $routeSteps
 $steps += $installSteps + $serviceSteps + $moduleSteps + $upgradeSteps
 if (-not $NoCluster) { $steps += $clusterSteps }
 $steps += $pathSteps + $lastSteps

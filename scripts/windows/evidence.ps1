@@ -6,26 +6,32 @@ function Save-Bundle($Lab) {
     if (-not (Test-Path $bundle)) { $null = Invoke-Target $Lab @('report', 'proof.toml', '--output', $bundle) }
 }
 
+function Start-TraceProcess($Lab, [string] $UndoName, [string] $FileName, [string[]] $Options = @()) {
+    # Start a trace, wait until it has attached to the server, and return the path of its file.
+    $trace = Join-Path $Lab.Folder $FileName
+    $log = [IO.Path]::ChangeExtension($trace, 'log')
+    # Without the launcher, there is only one process to stop.
+    $run = @{ FilePath = $Lab.Python; WorkingDirectory = $Lab.Work }
+    $run.ArgumentList = @('-m', 'pyiscsi_target', 'trace', 'proof.toml') + $Options
+    $process = Start-Process @run -NoNewWindow -PassThru -RedirectStandardOutput $trace -RedirectStandardError $log
+    $Lab.Traces[$UndoName] = $process
+    Add-Undo $Lab $UndoName {
+        param($lab, $name)
+        if ($lab.Traces[$name].HasExited) { return }
+        Stop-Process -Id $lab.Traces[$name].Id -Force
+        Wait-Process -Id $lab.Traces[$name].Id -ErrorAction SilentlyContinue
+    }
+    $null = Wait-For 'the trace' 60 {
+        if ((Get-Content $trace) -match 'trace started|"kind": "start"') { $true }
+        elseif ($process.HasExited) { throw "The trace exited: $(Get-LastLine (Get-Content $log))" }
+    }
+    $trace
+}
+
 $traceSteps = @(
     @{
         Name = 'Start a trace'
         Needs = 'Serve disks'
-        Do = {
-            param($lab)
-            # It follows the server across restarts. Without the launcher, there is only one process to stop.
-            $trace, $log = (Join-Path $lab.Folder 'trace.txt'), (Join-Path $lab.Folder 'trace.log')
-            $run = @{ FilePath = $lab.Python; ArgumentList = '-m', 'pyiscsi_target', 'trace', 'proof.toml'; WorkingDirectory = $lab.Work }
-            $lab.Trace = Start-Process @run -NoNewWindow -PassThru -RedirectStandardOutput $trace -RedirectStandardError $log
-            Add-Undo $lab 'the trace' {
-                param($lab)
-                if ($lab.Trace.HasExited) { return }
-                Stop-Process -Id $lab.Trace.Id -Force
-                Wait-Process -Id $lab.Trace.Id -ErrorAction SilentlyContinue
-            }
-            $null = Wait-For 'the trace' 60 {
-                if ((Get-Content $trace) -match 'trace started') { $true }
-                elseif ($lab.Trace.HasExited) { throw "The trace exited: $(Get-LastLine (Get-Content $log))" }
-            }
-        }
+        Do = { param($lab) $null = Start-TraceProcess $lab 'the trace' 'trace.txt' }  # it survives restarts
     }
 )

@@ -17,6 +17,7 @@ function New-Lab([string] $Zip, [string] $Folder, [switch] $Yes, [string] $DiskS
         Started = Get-Date
         Results = New-Object Collections.ArrayList
         Undo = New-Object Collections.ArrayList
+        Traces = @{}  # their processes, by the name of their undo
         AwaitingRestart = New-Object Collections.ArrayList  # names of Windows features
     }
 }

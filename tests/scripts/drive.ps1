@@ -29,7 +29,7 @@ $left = @(
     if ($global:service) { 'the installed service' }
     if (Get-ChildItem $env:ProgramFiles, $env:ProgramData) { 'the files of the service' }
     if ($null -ne $global:policy) { 'a registry value' }
-    if ($global:trace -and -not $global:trace.HasExited) { 'a trace' }
+    if ($global:traces | Where-Object { -not $_.HasExited }) { 'a trace' }
     if ("$($global:shadows.ID)" -ne 'of a backup') { 'other shadow copies' }
     if ($global:ioRoute -in 'inline', 'threads') { 'an I/O route' }
     if ($global:cluster) { 'a cluster' }

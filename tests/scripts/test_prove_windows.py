@@ -26,6 +26,11 @@ pytestmark = [
 BLOCKS = re.compile(r"^```powershell\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 CLUSTER = "Let local administrators manage the cluster"
+RECONNECT = "Report the commands after a reconnect"
+ONLY_CAPACITY = (
+    "ISID 400001370000; block 0 read before the first write: no;"
+    " capacity read before the first write: yes; commands: "
+)
 ROUTES = "Compare the I/O routes"
 SHADOW_COPY = "Compare the I/O routes during a shadow copy"
 NO_INSTALLATION = "a free machine"  # skips the installer's steps, which take half of a run
@@ -71,6 +76,7 @@ INDEPENDENT_FAULTS = {
     "Resize-Partition": "Expand the disk online",
     "initiator mapped": "Reclaim free space",
     "diskspd -c256M": "Kill the server under load",
+    "the reconnect": RECONNECT,
     "the offload": "Copy a file with ODX",
     "the second connection": "Use two connections in one session",
     "the disc": "Read and change discs in a DVD drive",
@@ -119,6 +125,7 @@ REMARKS = {
     "the password of the target": "Windows accepted a server with a wrong CHAP secret",
     "the data": "data.bin does not match the data that was written",
     "diskspd -c256M": "DISKSPD reported errors (exit status 1); see killed.txt",
+    "the reconnect": "Timed out after 60 s waiting for a write after the reconnect",
     "the second connection": "Windows added no connection: Too many connections.",
     "the disc": "Windows read the wrong data from the disc",
     "the witness": "Timed out after 60 s waiting for the witness to go online",
@@ -211,7 +218,8 @@ def test_every_step_passes_and_is_undone(tmp_path):
     assert proof.last_line == "A single-node cluster was tested."
     assert "OLTP: 200 IOPS inline, 100 with threads" in proof.remarks[ROUTES]
     assert re.match("inline: slowest write 812 ms.*; threads: ", proof.remarks[SHADOW_COPY])
-    assert proof.files >= {"trace.txt", "bundle-1.zip", "bundle-2.zip"}
+    assert proof.remarks[RECONNECT] == f"{ONLY_CAPACITY}READ CAPACITY(10), READ(10), WRITE(10)"
+    assert proof.files >= {"trace.txt", "reconnect.jsonl", "bundle-1.zip", "bundle-2.zip"}
     assert proof.left == ""
     steps = {name for name in proof.outcomes if not name.startswith("Undo: ")}
     assert steps == {step for _, step, _ in FAULTS} | {*INDEPENDENT_FAULTS.values(), "Log out"}
@@ -247,6 +255,12 @@ def test_steps_that_match_english_text_are_not_checked_in_another_language(tmp_p
         assert proof.remarks[step].startswith("not checked")
     assert "Format-Volume ReFS is broken" in proof.remarks["Format with ReFS"]
     assert proof.outcomes["Configure the disk witness"] == "pass"
+
+
+@pytest.mark.exhaustive
+def test_read_of_block_0_after_a_reconnect_is_reported(tmp_path):
+    proof = Proof(tmp_path, f"the partition table in the cache,{NO_INSTALLATION}")
+    assert "block 0 read before the first write: yes" in proof.remarks[RECONNECT]
 
 
 @pytest.mark.exhaustive
@@ -329,6 +343,7 @@ def test_every_step_passes_with_the_real_program(tmp_path):
     assert len(re.findall(r"slowest ping \d+ ms", proof.remarks[SHADOW_COPY])) == 2
     trace = (tmp_path / "results/trace.txt").read_text(encoding="ascii")
     assert "PREEMPT" in trace  # after the server was killed
+    assert proof.remarks[RECONNECT].startswith(ONLY_CAPACITY)
     for bundle in ("bundle-1.zip", "bundle-2.zip"):
         assert zipfile.is_zipfile(tmp_path / "results" / bundle)
     assert proof.left == ""

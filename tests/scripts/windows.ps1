@@ -14,6 +14,7 @@ $global:policy = $null
 $global:cluster = $false
 $global:mapped = 1GB
 $global:secrets = @()
+$global:traces = @()
 $global:shadows = @([pscustomobject] @{ ID = 'of a backup' })
 
 function Fail-If([string] $Name) {
@@ -78,13 +79,32 @@ function Invoke-RealCommand([string[]] $Words, [string] $Directory) {
 function Start-Trace($Options) {
     if ($env:PYTHON) {
         $Options.FilePath = $env:PYTHON
-        $global:trace = Microsoft.PowerShell.Management\Start-Process @Options
-        return $global:trace
+        $global:traces += Microsoft.PowerShell.Management\Start-Process @Options
+        return $global:traces[-1]
     }
-    $global:trace = [pscustomobject] @{ Id = -3; HasExited = Test-Broken 'the trace' }
-    Set-Content $Options.RedirectStandardOutput $(if (-not $global:trace.HasExited) { 'trace started' } else { '' })
+    $isJson = '--json' -in $Options.ArgumentList
+    $trace = [pscustomobject] @{ Id = -3 - $global:traces.Count; HasExited = -not $isJson -and (Test-Broken 'the trace') }
+    $global:traces += $trace
+    $global:traceFile = $Options.RedirectStandardOutput
+    Set-Content $global:traceFile $(if ($isJson) { '{"kind": "start"}' } elseif ($trace.HasExited) { '' } else { 'trace started' })
     Set-Content $Options.RedirectStandardError 'no server is running'
-    $global:trace
+    $trace
+}
+
+function Resume-Session {
+    # Reconnect after the server has dropped the connection, and write.
+    if ($env:PYTHON) { return Invoke-Node 'reconnect.py' }
+    if (Test-Broken 'the reconnect') { return }
+    $lba = if (Test-Broken 'the partition table in the cache') { 0 } else { 8 }
+    $command = @{ kind = 'command'; address = '127.0.0.1:2'; result = 'GOOD' }
+    @(
+        @{ kind = 'command'; address = '127.0.0.1:1'; result = 'GOOD'; request = 'WRITE(10)'; details = @{ lba = 8 } }
+        @{ kind = 'login'; address = '127.0.0.1:2'; details = @{ isid = '400001370000' } }
+        $command + @{ request = 'READ CAPACITY(10)'; details = @{} }
+        $command + @{ request = 'READ(10)'; details = @{ lba = $lba } }
+        $command + @{ request = 'WRITE(10)'; details = @{ lba = 0 } }
+        $command + @{ request = 'READ(16)'; details = @{ lba = 0 } }
+    ) | ForEach-Object { ConvertTo-Json $_ -Compress } | Add-Content $global:traceFile
 }
 
 function Start-Process {
@@ -127,6 +147,7 @@ function Start-Process {
                 -RedirectStandardOutput $RedirectStandardOutput -RedirectStandardError $RedirectStandardError
         }
         if ($words[1] -eq 'preempt') { Reserve-Witness }
+        if ($words[0] -eq 'fault') { Resume-Session }
         # What happens to the simulated volume follows below.
         $isSimulated = $words[0] -eq 'disk' -or $words[1] -eq 'mapped' -or "$($words[0..1])" -eq 'status --config'
         if ($real.ExitCode -or $FilePath.StartsWith($env:ProgramFiles) -or -not $isSimulated) { return $real }
@@ -147,6 +168,7 @@ function Start-Process {
                 'level=error event=internal_error' | Set-Content $RedirectStandardError
             }
         }
+        'fault' { Resume-Session }
         'report' { 'bundle' | Set-Content $words[-1] }
         'stop' { Remove-Item (Join-Path $WorkingDirectory 'ready.json') }
         'disk' {
@@ -174,7 +196,7 @@ function Start-Process {
 function Stop-Process {
     param($Id, [switch] $Force, $ErrorAction)
     Fail-If Stop-Process
-    if ($Id -eq -3) { $global:trace.HasExited = $true }
+    if ($Id -le -3) { $global:traces[-3 - $Id].HasExited = $true }
     if ($Id -eq -1) {
         if (-not (Test-Broken 'the recovery')) { $global:service.ProcessId = -2 }
         return
@@ -385,12 +407,12 @@ function Set-ClusterQuorum {
     Fail-If Set-ClusterQuorum
     Reserve-Witness
 }
-function Reserve-Witness {
-    if ($env:PYTHON) {
-        $ready = Get-ChildItem ([IO.Path]::GetTempPath()) -Filter 'proof-*' |
-            ForEach-Object { Get-Content (Join-Path $_.FullName 'ready.json') -Raw } | ConvertFrom-Json
-        & $env:PYTHON (Join-Path $PSScriptRoot 'reserve.py') $ready.portals[0]
-    }
+function Invoke-Node([string] $Script) {
+    # Run a script that does to the real server what Windows would.
+    $ready = Get-ChildItem ([IO.Path]::GetTempPath()) -Filter 'proof-*' |
+        ForEach-Object { Get-Content (Join-Path $_.FullName 'ready.json') -Raw } | ConvertFrom-Json
+    & $env:PYTHON (Join-Path $PSScriptRoot $Script) $ready.portals[0]
 }
+function Reserve-Witness { if ($env:PYTHON) { Invoke-Node 'reserve.py' } }
 function Get-ClusterResource { param($Name) @{ State = if (Test-Broken 'the witness') { 'Failed' } else { 'Online' } } }
 function Get-ClusterLog { param($Destination, [switch] $UseLocalTime) Fail-If Get-ClusterLog; 'log' | Set-Content (Join-Path $Destination 'Cluster.log') }
