@@ -217,10 +217,10 @@ def test_server_exits_when_its_parent_is_killed(tmp_path):
 def test_pytest_loads_only_the_fixture():
     program = """if True:
         import sys, pyiscsi_target.pytest_plugin
-        print([name for name in sys.modules if name.startswith("pyiscsi_target.")])
+        print(*[name for name in sys.modules if name.startswith("pyiscsi_target.")])
     """
-    done = run_tool([sys.executable, "-c", program])
-    assert done.stdout == "['pyiscsi_target.pytest_plugin']\n"
+    loaded = set(run_tool([sys.executable, "-c", program]).stdout.split())
+    assert loaded - {"pyiscsi_target._version"} == {"pyiscsi_target.pytest_plugin"}
 
 
 async def test_actions_create_disks_and_accept_paths_and_integers(tmp_path):

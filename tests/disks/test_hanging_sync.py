@@ -65,6 +65,7 @@ async def test_hanging_flush_does_not_block_later_reloads(
 async def test_hosts_write_during_the_flush_for_write_through_and_lose_nothing(tmp_path, hang):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         host = await live.log_in()
+        await live.record_writers()
         config_of(tmp_path, disks={"hanging": {**DISKS["hanging"], "write_cache": False}})
         begun, released = hang()
         with checking_syncs(tmp_path) as operation, operation("reload"):
@@ -82,6 +83,7 @@ async def test_hosts_write_during_the_flush_for_write_through_and_lose_nothing(t
 async def test_hosts_keep_working_during_the_first_flush_of_a_snapshot(tmp_path, hang):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         host = await live.log_in()
+        await live.record_writers()
         begun, released = hang()
         request = {"disks": ["hanging"], "snapshot": "one"}
         snapshot = asyncio.to_thread(ask, tmp_path / "state", "snapshot", **request)

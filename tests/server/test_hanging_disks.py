@@ -268,6 +268,7 @@ async def test_snapshot_times_out_on_a_hung_flush(tmp_path, monkeypatch):
                 await request(live, "snapshot", disks=["hanging"], snapshot="one")
             await live.until(syncing.is_set)
             peer = await live.log_in()
+            await live.record_writers()
             await use(peer, HANGING)
         finally:
             released.set()

@@ -267,7 +267,8 @@ async def test_files_match_what_the_host_saw_after_many_operations(tmp_path, suf
                 del taken[name := source.choice([*taken])]
                 await host.during(request(live, "delete-snapshot", name))
             elif kind == "restore":
-                await request(live, "restore", name := [*taken][-1])
+                async with host.peer.responding():
+                    await request(live, "restore", name := [*taken][-1])
                 host.content = bytearray(taken[name])
                 host.resized(len(host.content))
                 await host.peer.ready()

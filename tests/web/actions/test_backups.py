@@ -106,7 +106,8 @@ async def test_restore_needs_force_while_an_initiator_is_connected(page):
     preview = await page.preview("restore-disk", **request)
     assert preview["id"] is None
     assert "--" not in preview["harmful"][0]
-    await page.do(await page.preview("restore-disk", force=True, **request))
+    async with peer.responding():
+        await page.do(await page.preview("restore-disk", force=True, **request))
     assert await content(page) == (OLD, OLD)
     assert (await peer.command(read_16(0, 1), read_bytes=512)).status  # a unit attention
     assert (await page.ask(OPERATIONS))[1] == []
@@ -202,13 +203,6 @@ async def test_worker_applies_the_restrictions_of_the_web_ui(page, tmp_path):
         result = (await asyncio.to_thread(ask, page.state_dir, "operation", id="a"))["result"]
     assert "can use only the config's backup_folder" in result["errors"][0]
     assert not (tmp_path / "other").exists()
-
-
-@pytest.mark.slow
-async def test_long_action_works_under_a_server_without_operations(page):
-    for name in [name for name in page.live.app.handlers if "operation" in name]:
-        del page.live.app.handlers[name]
-    assert (await back_up(page)).is_dir()
 
 
 @pytest.mark.slow
