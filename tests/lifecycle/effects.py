@@ -267,7 +267,11 @@ EFFECTS = {
     "clear-lost-reservations": Effect(
         lambda case: not case.after.served.get(case["disk"], {}).get("problem")
     ),
-    "clear-lost-writes": Effect(lambda case: not case.has_alert("writes_lost")),
+    "clear-lost-writes": Effect(
+        lambda case: all(
+            case["initiator"] not in disk["stale_hosts"] for disk in case.after.served.values()
+        )
+    ),
     "allow": Effect(_allowed, _RULES),
     "admit": Effect(_allowed, _RULES),
     "deny": Effect(lambda case: case["initiator"] not in case.target.get("initiators", ()), _RULES),

@@ -3,6 +3,7 @@
 import contextlib
 import struct
 from collections.abc import Sequence
+from functools import partial
 
 from pyiscsi_target.client import (
     ClientError,
@@ -16,6 +17,7 @@ from pyiscsi_target.client import (
     cdbs,
 )
 from pyiscsi_target.disks.reservations import KnownReservations, read_boot_id
+from pyiscsi_target.scsi.sense import SenseKey
 from pyiscsi_target.state.store import StateReader
 from tests.lifecycle.content import Content, decode, encode, ranges
 from tests.lifecycle.lab import Lab, View
@@ -119,6 +121,27 @@ class Unit:
         else:
             require(False, "a fenced host cannot write")
 
+    async def require_stale(self) -> None:
+        """Check that a write with FUA, one without it, and a flush all get DATA PROTECT."""
+        for attempt in (
+            partial(self.write, 1, (1 << 62,), fua=True),
+            partial(self.write, 2, (1 << 62,), fua=False),
+            partial(self._retried, self._session.flush, self._lun),
+        ):
+            try:
+                await attempt()
+            except CommandFailed as error:
+                sense = error.result.sense
+                is_protected = sense and sense.key == SenseKey.DATA_PROTECT
+                require(is_protected, "a stale host gets DATA PROTECT", error)
+            else:
+                require(False, "a stale host can neither write nor flush")
+
+    async def start_afresh(self) -> None:
+        """Read block 0, as a host does when it boots."""
+        with contextlib.suppress(CommandFailed):  # the attempt is enough
+            await self.read(0, 1)
+
 
 def is_conflict(error: CommandFailed) -> bool:
     return error.result.status == Status.RESERVATION_CONFLICT
@@ -131,7 +154,7 @@ def _is_allowed(target: Json, host: str) -> bool:
 
 
 class Hosts:
-    """Sessions that are opened on demand, and stay open."""
+    """Sessions that are opened on demand, and stay open. In each one, its host starts afresh."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -155,8 +178,11 @@ class Hosts:
         for mapping in view.disks[disk]["luns"]:
             if _is_allowed(view.targets[mapping["target"]], "*"):
                 session = await self._session(mapping["target"], host)
-                key = session, mapping["lun"], view.disks[disk]["block_size"]
-                return self._units.setdefault((*key, view.disks[disk]["wwn"]), Unit(*key))
+                address = session, mapping["lun"], view.disks[disk]["block_size"]
+                if (key := (*address, view.disks[disk]["wwn"])) not in self._units:
+                    self._units[key] = Unit(*address)
+                    await self._units[key].start_afresh()
+                return self._units[key]
         return None
 
     async def _session(self, target: str, host: str) -> Session:

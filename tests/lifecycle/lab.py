@@ -6,6 +6,7 @@ import re
 import signal
 import struct
 import tomllib
+import uuid
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,6 +27,7 @@ DISKS, MORE_DISKS = DISK_DIRECTORIES = "data/disks", "extra/disks"
 DISC = "output/setup.iso"
 DESTINATIONS = ("vault/backups", "data/backups")
 
+_BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _TEMPORARY = re.compile(r"/\.(unfinished|removed)/|\.tmp(\.\w+)?$|\.toml\.old$|/verified\.json\.")
 _BUG = re.compile(r"Traceback|internal error|event=(internal_error|control_failed)")
 _LOST_FILE = re.compile(r'event=disk_file_lost .*?path="?([^\s"]+)')
@@ -190,6 +192,10 @@ class Lab:
         for drive in self.drives.values():
             drive.settle()
 
+    def change_boot_id(self) -> None:
+        """Make the processes that start from now on believe that the machine has rebooted."""
+        (self.root / "output/boot_id").write_text(f"{uuid.uuid4()}\n")
+
     def save(self, directory: Path) -> None:
         """Copy the drives of a stopped server into a directory, from which `new_lab` loads them."""
         for drive in self.drives.values():
@@ -271,7 +277,8 @@ class Lab:
         else:
             self._lister.resume()
         await self._lister.paused_or_ended()
-        require(self._lister.is_paused, "disks can be listed", self._lister.stderr)
+        details = f"exit {self._lister.status}\n{self._lister.stderr}"
+        require(self._lister.is_paused, "disks can be listed", details)
         stats = {file: file.lstat() for file in self.files()}
         files = {file: (one.st_ino, one.st_size, one.st_mtime_ns) for file, one in stats.items()}
         return View(self.config.read_text(), self._lister.result, status, self.backups(), files)
@@ -366,7 +373,10 @@ async def new_lab(
                 drive.mount()
         if saved is None:
             lab.install()
+        lab.change_boot_id()
+        run("mount", "--bind", root / "output/boot_id", _BOOT_ID)  # in this namespace's /proc
         try:
             yield lab
         finally:
             await launcher.kill_all()
+            run("umount", "--lazy", _BOOT_ID)

@@ -232,7 +232,7 @@ class Model:
         stayed = any(one["path"] == disk["path"] for one in before.disks.values())
         if not stayed and name != image.name:  # an image that is attached under another name
             self._wwns.discard(image.wwn)
-            image.wwn = None
+            image.wwn, image.is_reserved = None, False
         image.name = name
         if (wwn := disk["wwn"]) is not None and image.exists:
             require(image.wwn in (None, wwn), "a disk keeps its WWN", name)

@@ -16,11 +16,12 @@ _IMAGES = (".img", ".vhd", ".vhdx")
 _TOOLS = "extra/tools"
 
 
-async def _cut_power(life: Simulation) -> None:
+async def cut_power(life: Simulation) -> None:
     await life.stop_server("SIGKILL")
     life.log("# the power fails")
     for drive in life.lab.drives.values():
         drive.cut_power()
+    life.lab.change_boot_id()
 
 
 async def run_and_cut_power(life: Simulation, command: Command, restarts: bool) -> None:
@@ -36,7 +37,7 @@ async def run_and_cut_power(life: Simulation, command: Command, restarts: bool) 
     changed = [file for file, mark in done.files.items() if before.files.get(file) != mark]
     # An image may replay its log, so the model compares its content instead.
     saved = {file: file.read_bytes() for file in changed if file.suffix not in _IMAGES}
-    await _cut_power(life)
+    await cut_power(life)
     require_unchanged(done, after := await lab.view(), _RULE)
     for file, data in saved.items():
         require(file.exists() and file.read_bytes() == data, _RULE, file)
@@ -52,7 +53,7 @@ async def write_and_cut_power(life: Simulation, disk: str, position: float, leng
     life.lab.settle()
     await events.reserve(life, disk)
     await events.write(life, disk, position, length)
-    await _cut_power(life)
+    await cut_power(life)
     await events.start(life)
 
 
@@ -93,7 +94,7 @@ async def use_tools(life: Simulation) -> None:
         is_merged |= line.startswith("disk merge")
         ignored = lab.root / child if is_merged else None  # it no longer matches its parent
         done = await _contents(directory, ignored)
-        await _cut_power(life)
+        await cut_power(life)
         found = await _contents(directory, ignored)
         require(
             done == found, _RULE, [one for one in done | found if done.get(one) != found.get(one)]

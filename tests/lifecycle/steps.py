@@ -4,7 +4,16 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from random import Random
 from typing import Any
 
-from tests.lifecycle import absences, disturbances, events, losses, lost_files, power, resets
+from tests.lifecycle import (
+    absences,
+    disturbances,
+    events,
+    losses,
+    lost_files,
+    power,
+    resets,
+    stale_hosts,
+)
 from tests.lifecycle.commands import Command
 from tests.lifecycle.effects import EFFECTS
 from tests.lifecycle.lab import DESTINATIONS, View
@@ -26,10 +35,7 @@ class Step:
 Steps = Iterator[Step]
 """Each step is chosen only after the previous one was performed."""
 
-NEVER_SUCCEED = {
-    "accept-device": "the lab has no block devices",
-    "clear-lost-writes": "its alert needs a new boot ID",
-}
+NEVER_SUCCEED = {"accept-device": "the lab has no block devices"}
 # These start another Python, or take seconds.
 _EXPENSIVE = ("validate", "test-notification", "cancel-backup-job")
 # The other actions write nothing, or only the config or the state in the same way as one of these.
@@ -46,7 +52,7 @@ _WEIGHTS = {
     "detach": 4, "delete-image": 3, "rename": 2, "run-backup-job": 8,
     "add-notification": 0.2, "remove-notification": 0.2, "change-notification": 0.2,
     "change-disk": 3, "change-snapshot": 2, "change-disc": 0.4, "clear-lost-reservations": 0.4,
-    **dict.fromkeys((*_EXPENSIVE, *NEVER_SUCCEED), 0.2),
+    **dict.fromkeys((*_EXPENSIVE, *NEVER_SUCCEED, "clear-lost-writes"), 0.2),
 }  # fmt: skip
 # What is chosen next to a command on the same disk, so that they conflict.
 _RIVALS = ("snapshot", "restore", "delete-snapshot", "clone", "grow", "restore-disk", "detach")
@@ -163,7 +169,8 @@ class Chooser:
 
     def tour(self, *, is_quick: bool) -> Steps:
         """Make each action succeed, and cut the power after it."""
-        actions = [one for one in self._actions if one not in NEVER_SUCCEED]
+        omitted = {*NEVER_SUCCEED, "clear-lost-writes"}  # the step with stale hosts runs it
+        actions = [one for one in self._actions if one not in omitted]
         actions = [one for one in actions if one in _WRITE_FILES or not is_quick]
         for action in self._random.sample(actions, len(actions)):
             for _ in range(4):
@@ -178,6 +185,7 @@ class Chooser:
         if not is_quick:
             for victim in resets.VICTIMS:
                 yield Step(resets.interrupt_reset, self._values("").disk, victim, range(1, 60))
+            yield self._stale_hosts(len(stale_hosts.CHANGES))
         yield Step(power.use_tools)
         for setting in RISKY_SETTINGS[: 2 if is_quick else None]:
             yield Step(events.try_setting, *setting, self._values("").disk)
@@ -370,6 +378,7 @@ class Chooser:
                 (3, Step(events.reserve, disk)),
                 (2, Step(resets.interrupt_reset, disk, *reset)),
                 (2, Step(events.log_out)),
+                (4, self._stale_hosts(3)),
                 (3, Step(events.fill, drive, random.choice((0, 0, 1, 3, 8, 20, 70)))),
                 (6, Step(events.make_room)),
                 (3, Step(events.restart, random.choice(("SIGTERM", "SIGKILL")))),
@@ -383,6 +392,11 @@ class Chooser:
                 *((0.7, Step(step, variant)) for step in absent for variant in (False, True)),
             ]
         )
+
+    def _stale_hosts(self, rounds: int) -> Step:
+        changes = self._random.sample(stale_hosts.CHANGES, rounds)
+        seed = self._random.randrange(10**6)
+        return Step(stale_hosts.change_disks_of_absent_hosts, seed, changes)
 
     def _one_of(self, steps: Sequence[tuple[float, Step]]) -> Step:
         return self._random.choices([step for _, step in steps], [weight for weight, _ in steps])[0]
