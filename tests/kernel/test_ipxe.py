@@ -4,7 +4,9 @@ import contextlib
 
 import pytest
 
-from tests.kernel.administration import secret_file
+from pyiscsi_target.disks.host_record import DOCUMENT
+from pyiscsi_target.state.store import StateReader
+from tests.kernel.administration import command, secret_file
 from tests.kernel.cards import PORTAL, card_options, connect
 from tests.kernel.discs import make_iso
 from tests.kernel.guest import BOOT_TIMEOUT_S, QEMU, TEST_TIMEOUT_S
@@ -34,12 +36,12 @@ def machine(folder, portal, *script):
     lines = ["#!ipxe", "set initiator-iqn iqn.2026-11.example.test:ipxe", *script, ""]
     (folder / "boot.ipxe").write_text("\n".join(lines), encoding="utf-8")
     connect(folder, 0, portal)
-    command = [
+    qemu = [
         *(tool(QEMU), "-accel", "tcg", "-machine", "pc,graphics=off", "-m", "64"),
         *("-nodefaults", "-no-user-config", "-display", "none", "-serial", "stdio"),
         *card_options(folder, 0, f"tftp={folder}", "bootfile=boot.ipxe"),
     ]
-    with child(command, merge=True) as console:
+    with child(qemu, merge=True) as console:
         yield console
 
 
@@ -51,6 +53,28 @@ def test_guest_boots_from_lun_0(tmp_path):
     ):
         console.wait_for_line("started from LUN 0", timeout_s=BOOT_TIMEOUT_S)
         server.process.wait_for_line("isid=40002723")  # which exempts it from the alert about paths
+
+
+@pytest.mark.exhaustive
+def test_guest_is_not_stale_when_it_boots_from_a_restored_disk(tmp_path):
+    setup = Setup({"system": {"path": make_disk(tmp_path / "disk.img", "started")}})
+
+    def boot():
+        with (
+            serving(setup, tmp_path) as server,
+            machine(tmp_path, server.portal, f"sanboot {PREFIX}::::{TARGET}") as console,
+        ):
+            console.wait_for_line("started", timeout_s=BOOT_TIMEOUT_S)
+
+    def disks_with_stale_hosts():
+        return StateReader(tmp_path / "state").load(DOCUMENT)["disks"]
+
+    boot()
+    for action in ("snapshot", "restore"):
+        command("disk", action, tmp_path / "config.toml", "evening", "system")
+    assert disks_with_stale_hosts()
+    boot()
+    assert not disks_with_stale_hosts()
 
 
 @pytest.mark.exhaustive
