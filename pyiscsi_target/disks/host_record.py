@@ -33,6 +33,7 @@ PERIOD_S = 25.0
 RETRY_S = 2.0  # after a failed save
 CEPH_TIMEOUT_S = 5.0  # for the last save, if the cluster is not responding
 HOSTS_MAX = 1000  # bounds the record, because initiators choose their own names
+DETACHED_DISKS_MAX = 100  # that have stale hosts, which could still have them mounted
 
 _LunMap = frozenset[tuple[int, str]]  # LUNs, each with the seed of its disk
 MayGet = Callable[[int, str], bool]
@@ -152,11 +153,14 @@ class HostRecord:
     def remember_luns(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
         """Record the disks that a connected host has now."""
         lun_map = {(lun, unit.stale_hosts.seed) for lun, unit in nexus.luns.items()}
+        lun_maps = self._given[nexus.initiator_name]
         # Machines that share a name can have different LUN maps, which depend on their addresses.
-        for lun, seed in self._given[nexus.initiator_name].get(target, frozenset()) - lun_map:
+        for lun, seed in lun_maps.get(target, frozenset()) - lun_map:
             if seed in self._served and may_get(lun, self._served[seed].name):
                 lun_map.add((lun, seed))
-        self._give(nexus.initiator_name, target, frozenset(lun_map))
+        if lun_maps.get(target) != lun_map:
+            lun_maps[target] = frozenset(lun_map)
+            self._changed()
 
     def session_ended(self, nexus: MappedNexus, *, has_logged_out: bool) -> None:
         """Forget the host's disks on a target if it has logged out of its last session there."""
@@ -166,19 +170,16 @@ class HostRecord:
         if not sessions:
             del self._sessions[host]
         if has_logged_out and target not in sessions.values():
-            self._give(host, target, None)
+            self._forget(host, target)
 
-    def _give(self, host: str, target: str, lun_map: _LunMap | None) -> None:
-        """Replace a host's LUNs on a target, and forget it on the disks that it no longer has."""
+    def _forget(self, host: str, target: str) -> None:
+        """Forget a host on a target, and on the disks that it has on no other target."""
         lun_maps = self._given[host]
-        if lun_maps.get(target) == lun_map:
-            return
-        former = lun_maps.pop(target, frozenset())
-        if lun_map is not None:
-            lun_maps[target] = lun_map
-        elif not lun_maps:
+        seeds = _seeds_in([lun_maps.pop(target)]) - _seeds_in(lun_maps.values())
+        if not lun_maps:
             del self._given[host]
-        for seed in _seeds_in([former]) - _seeds_in(lun_maps.values()):
+            seeds = {*self._disks}  # it may be stale on a disk that was unmapped
+        for seed in seeds:
             if (disk := self._disks.get(seed)) is not None:
                 disk.clear([host])
                 disk.drop_writers([host])
@@ -191,7 +192,7 @@ class HostRecord:
         if disconnected:
             host = min(disconnected, key=stale.__contains__)
             for target in [*self._given[host]]:
-                self._give(host, target, None)
+                self._forget(host, target)
 
     def connected_stale(self) -> Iterator[tuple[LogicalUnit, str]]:
         """Yield each served disk with each of its stale hosts that has a session."""
@@ -312,9 +313,17 @@ class HostRecord:
                 disk.recorded_writers = saved & disk.writers
 
     def _forget_unused_disks(self) -> None:
+        given = _seeds_in({lun_map for maps in self._given.values() for lun_map in maps.values()})
+        detached = []
         for seed, disk in [*self._disks.items()]:
-            if not (disk.causes or disk.writers or seed in self._served):
+            if seed in self._served:
+                continue
+            if not (disk.causes or disk.writers):
                 del self._disks[seed]
+            elif seed not in given:
+                detached.append(seed)
+        for seed in detached[:-DETACHED_DISKS_MAX]:
+            del self._disks[seed]
 
     def _document(self) -> Document:
         indexes: dict[_LunMap, int] = {}

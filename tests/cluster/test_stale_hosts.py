@@ -14,6 +14,7 @@ from pyiscsi_target.disks import host_record, ping
 from pyiscsi_target.disks.host_record import DOCUMENT
 from pyiscsi_target.scsi.reservations import ReservationType
 from pyiscsi_target.scsi.sense import SenseKey
+from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.state.store import StateError, StateReader, StateStore
 from pyiscsi_target.storage.base import StorageError
@@ -199,6 +200,20 @@ async def test_only_the_logout_of_the_last_session_ends_the_staleness(lab):
         await second.log_out()
         await lab.live.until(lambda: not lab.unit().hosts)
         assert await write(await lab.connect())
+
+
+@pytest.mark.parametrize(
+    ("removal", "addition"), [("unmap data", "map data"), ("detach data", "attach {image}")]
+)
+async def test_host_stays_stale_on_a_disk_that_is_removed_and_added_again(lab, removal, addition):
+    await lab.lose_power()
+    async with lab.serving():
+        node = await lab.connect()
+        await lab.run(f"disk {removal} --force")
+        await lab.hosts.save()
+        await lab.run(f"disk {addition.format(image=lab.directory / 'data.img')} --lun 0")
+        await node.ready(lun=0)
+        assert not await write(node)
 
 
 async def test_logout_that_the_server_requested_does_not_count(lab):
@@ -577,6 +592,14 @@ async def test_host_without_a_usable_record_is_never_stale(lab, document):
         assert await write(await lab.connect())
         await lab.hosts.save()
     assert NODE in dict(lab.stored()["given"])
+
+
+async def test_record_keeps_only_the_latest_detached_disks(lab, monkeypatch):
+    monkeypatch.setattr(host_record, "DETACHED_DISKS_MAX", 2)
+    async with lab.serving():
+        for seed in "abc":
+            lab.hosts.of_disk(seed).mark([NODE], Cause.WRITES_LOST)
+    assert [*lab.stored()["disks"]] == ["b", "c"]
 
 
 async def test_record_forgets_the_oldest_host_that_is_neither_stale_nor_connected(lab, monkeypatch):
