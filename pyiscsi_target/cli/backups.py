@@ -26,9 +26,9 @@ from .common.results import add_result, json_result
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
 
 _ACTIONS = {
-    "restore": "admin.actions.backups.restore:RestoreDisk",
-    "restore-server": "admin.actions.backups.restore_server:RestoreServer",
-    "restore-identity": "admin.actions.backups.identity:RestoreIdentity",
+    "restore": "admin.actions.restore.restore:RestoreDisk",
+    "restore-server": "admin.actions.restore.restore_server:RestoreServer",
+    "restore-identity": "admin.actions.restore.identity:RestoreIdentity",
     "delete": "admin.actions.backups.backups:DeleteBackup",
     "accept": "admin.actions.backups.backups:AcceptDestination",
     "forget": "admin.actions.backups.backups:ForgetDestination",

@@ -10,17 +10,17 @@ from typing import TypeVar, get_args
 from fastapi import APIRouter
 from typing_extensions import TypedDict
 
-from ..admin.actions.backups.after_recovery import (
-    FoundBackup,
-    LastRecovery,
-    found_backups,
-    last_recovery,
-)
 from ..admin.actions.backups.web_backups import device_of, disks_by_device, is_permitted
 from ..admin.actions.context import ActionContext
 from ..admin.actions.disk_inventory import Inventory, read_inventory
 from ..admin.actions.disks.detached_images import DetachedImageInfo, DetachedImages
 from ..admin.actions.disks.web_images import DirectoryInfo, list_directories
+from ..admin.actions.restore.after_recovery import (
+    FoundBackup,
+    LastRecovery,
+    found_backups,
+    last_recovery,
+)
 from ..admin.actions.settings import SettingInfo, list_settings
 from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, running_config
 from ..admin.control.names import OperatingSystem, rescan_command

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups import standalone_image
+from pyiscsi_target.admin.actions.restore import standalone_image
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import restore
 from pyiscsi_target.client.cdbs import read_16, write_16

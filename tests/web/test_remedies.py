@@ -28,8 +28,8 @@ PERMITTED = {
     # The alert has a button.
     "admin/actions/backups/backup_removal.py": {"backups restore-identity"},
     # The web UI may not adopt a device or a Ceph image.
-    "admin/actions/backups/recovery_messages.py": {"backups restore-server"},
-    "admin/actions/backups/restore_server.py": {"notification add"},  # only for the CLI
+    "admin/actions/restore/recovery_messages.py": {"backups restore-server"},
+    "admin/actions/restore/restore_server.py": {"notification add"},  # only for the CLI
     "admin/actions/disks/reservations.py": {"reservations"},  # only for the CLI
     "admin/actions/disks/snapshots.py": {"disk delete-snapshot"},  # for whoever tidies up files
     "admin/control/other_version.py": {"disk rescue", "status"},  # it cannot reach that server

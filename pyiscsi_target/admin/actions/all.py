@@ -11,9 +11,6 @@ from .action import Action
 from .alerts import DismissAlert
 from .backups.backup import BackUp
 from .backups.backups import AcceptDestination, DeleteBackup, ForgetDestination, VerifyBackups
-from .backups.identity import RestoreIdentity
-from .backups.restore import RestoreDisk
-from .backups.restore_server import RestoreServer
 from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .disks.attach import Attach
 from .disks.clone import CloneDisk
@@ -34,6 +31,9 @@ from .notifications import (
 )
 from .portals import DisablePortal, EnablePortal
 from .reload import Reload
+from .restore.identity import RestoreIdentity
+from .restore.restore import RestoreDisk
+from .restore.restore_server import RestoreServer
 from .server_settings import ChangeServer
 from .settings import ChangeDisk
 from .targets.access import Allow, AllowExactName, Deny, DismissDeniedLogin

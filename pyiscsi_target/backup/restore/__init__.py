@@ -10,7 +10,7 @@ is made in this package:
 - `decision` chooses between the copy and a lost server's surviving images, which `facts` collects.
 - `server` restores a server into a new directory, from the newest complete and intact backup.
 
-The other half is in `admin/actions/backups/`:
+The other half is in `admin/actions/restore/`:
 
 - `recovery_plan.py` has the table that picks one of the listed copies.
 - `restore_existing.py` picks the copy for a disk that is still in the config.

@@ -7,7 +7,7 @@ import socket
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.actions.backups import restore_writing
+from pyiscsi_target.admin.actions.restore import restore_writing
 from pyiscsi_target.admin.control import ask, asking
 from pyiscsi_target.admin.handlers.offline import ask_for_data
 from pyiscsi_target.cli import main

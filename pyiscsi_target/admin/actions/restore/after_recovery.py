@@ -19,8 +19,8 @@ from ....util.errors import ExpectedError
 from ...control import Json
 from ...jobs.backup_report import current_seeds, known_destinations
 from ..action import Action
-from .schedule import AddJob, AddSnapshotJob
-from .web_backups import is_permitted
+from ..backups.schedule import AddJob, AddSnapshotJob
+from ..backups.web_backups import is_permitted
 
 _NOTE = "recovery"
 _NOTE_S = 30 * 86400  # after this long, the user evidently does not want the old jobs resumed

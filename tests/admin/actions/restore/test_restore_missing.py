@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups import recovery_additions
-from pyiscsi_target.admin.actions.backups.restore_server import RestoreServer
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.restore import recovery_additions
+from pyiscsi_target.admin.actions.restore.restore_server import RestoreServer
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import embedded, write_manifest
 from pyiscsi_target.client import Reservations

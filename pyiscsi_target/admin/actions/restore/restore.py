@@ -25,18 +25,18 @@ from ....util.errors import UsageError
 from ...control import Json
 from ...jobs.backup_report import current_seeds, is_removed
 from ..action import Action, Button, Disk, FormField, Text
+from ..backups.backups import Folder, existing_backups
+from ..backups.web_backups import is_permitted, require_permitted_backup
 from ..configs import listed, require_disk
 from ..context import ActionContext, Outcome
 from ..disks.new_disk import fresh_name
 from ..locks import Lock, disk_lock
-from .backups import Folder, existing_backups
 from .identity_match import IdentityMatch
 from .other_copies import where_else
 from .recovery import source_lock
 from .restore_existing import restore_existing
 from .restore_new_disk import restore_copy, restore_deleted
 from .restore_writing import RestoredDisk
-from .web_backups import is_permitted, require_permitted_backup
 
 
 class RestoreDisk(Action):

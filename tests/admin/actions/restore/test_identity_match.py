@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups import identity_match
-from pyiscsi_target.admin.actions.backups.identity_match import Adoption, IdentityMatch
+from pyiscsi_target.admin.actions.restore import identity_match
+from pyiscsi_target.admin.actions.restore.identity_match import Adoption, IdentityMatch
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import DiskEntry, Manifest
 from pyiscsi_target.config.model import Config, DiskConfig

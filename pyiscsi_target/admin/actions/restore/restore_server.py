@@ -33,18 +33,18 @@ from ...control.command_line import command_line
 from ...hosting import requirements
 from ...hosting.grants.plan import image_needs
 from ..action import Action, Button, FormField, Text
+from ..backups.backups import Folder
+from ..backups.web_backups import is_permitted, outside_config, require_permitted_backup
 from ..configs import listed
 from ..context import ActionContext, Outcome
 from ..disks.new_disk import fresh_name
 from ..disks.web_images import usable_directory, usable_image
 from ..locks import Lock
 from .after_recovery import old_jobs, remember_recovery, request_of
-from .backups import Folder
 from .recovery import Recovery, source_lock
 from .recovery_additions import Additions
 from .recovery_messages import config_age, describe_doubt
 from .recovery_sources import Choices, Planner, ServerFacts
-from .web_backups import is_permitted, outside_config, require_permitted_backup
 
 _NEVER_AGAIN = (
     "The old server must never run again. A host that sees both servers would treat the old and the"

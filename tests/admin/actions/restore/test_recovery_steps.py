@@ -4,10 +4,10 @@ from contextlib import nullcontext
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups import recovery
-from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
-from pyiscsi_target.admin.actions.backups.restore_server import RestoreServer
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.restore import recovery
+from pyiscsi_target.admin.actions.restore.restore import RestoreDisk
+from pyiscsi_target.admin.actions.restore.restore_server import RestoreServer
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import write_manifest
 from pyiscsi_target.config.load import load_config

@@ -24,6 +24,7 @@ from ....config.model import Config
 from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
 from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ..backups.web_backups import is_permitted
 from ..configs import listed
 from ..context import ActionContext
 from ..disks.new_disk import directories_for_new_images
@@ -31,7 +32,6 @@ from . import recovery_messages as messages
 from .other_copies import absent_from, backups_everywhere
 from .recovery_access import denied_files, require_access, require_readable
 from .recovery_plan import Choice, Plan, choose_copy, image_directories, old_directory
-from .web_backups import is_permitted
 
 
 class Undecided(UsageError):

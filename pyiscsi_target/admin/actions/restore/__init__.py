@@ -1,0 +1,8 @@
+"""The actions that restore from backups. They never run in the server process.
+
+`recovery` restores a deleted disk, a separate copy of a disk, or a whole server. It writes the
+backup copies that a `Plan` lists, and plans again if one of them is damaged. `recovery_plan`
+chooses the copy of each disk, and `recovery_sources` makes the plan for a server.
+`restore_existing` overwrites a disk that is still in the config, and `identity_match` decides
+whether a copy may overwrite that disk.
+"""
