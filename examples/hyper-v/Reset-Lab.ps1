@@ -108,7 +108,8 @@ try {
 
     # The disks come first, so that no machine holds the checkpoint's memory while a disk has newer data.
     $labState = 'The machines are stopped, and the disks may be partly restored. Do not start a machine; run this script again.'
-    Invoke-Disk 'restore', '--with-reservations' (@($Checkpoint) + $disks.Names)
+    # The other disks were checked above. Without --alone, the restore could be refused with the machines already off.
+    Invoke-Disk 'restore', '--with-reservations', '--alone' (@($Checkpoint) + $disks.Names)
 
     $labState = 'The disks were restored, but not all checkpoints. Do not start a machine; run this script again.'
     foreach ($saved in $checkpoints) { Restore-VMSnapshot -VMSnapshot $saved -Confirm:$false }

@@ -90,6 +90,13 @@ class OmittedKey(BaseModel):
     value: Any
 
 
+class Writer(BaseModel):
+    """The server that has made a backup. Earlier releases recorded none of this."""
+
+    machine: list[str] = []  # see `this_machine`
+    state: str | None = None  # the file mark of its state directory
+
+
 class Manifest(BaseModel):
     """What a backup contains."""
 
@@ -98,6 +105,7 @@ class Manifest(BaseModel):
     format: BackupFormat = "raw"
     time_s: float = Field(ge=0, lt=1e11)
     host: str
+    writer: Writer | None = None
     config: str
     version: str = ""
     disks: dict[DiskName, DiskEntry]

@@ -139,6 +139,12 @@ def recheck(
     if images[0] in good and images[0] not in doubtful and not _can_be_base(images[0]):
         doubtful.append(images[0])
     verify_images(doubtful, inform, progress)
+    verify_relatives(images, inform, progress)
+    return [image for image in good if not image.is_good]
+
+
+def verify_relatives(images: Sequence[Image], inform: Inform, progress: Progress) -> None:
+    """Verify those of a disk's images that may share data with one that was since found damaged."""
     found_s: dict[str, float] = {}
     for image in images:
         if image.entry.family and image.check is not None and image.check.is_damaged:
@@ -153,7 +159,6 @@ def recheck(
         < found_s.get(image.entry.family, 0)
     ]
     verify_images(relatives, inform, progress)
-    return [image for image in good if not image.is_good]
 
 
 def _can_be_base(image: Image) -> bool:

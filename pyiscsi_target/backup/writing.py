@@ -42,6 +42,7 @@ from .manifest import (
     Manifest,
     OmittedKey,
     Ranges,
+    Writer,
     add_range,
     embedded,
     write_manifest,
@@ -80,6 +81,7 @@ class Job:
     earlier: list[Backup]  # newest first
     format: BackupFormat
     selected: Collection[str] = ()  # the disks to back up; empty means all
+    writer: Writer | None = None
     check_days: int = CHECK_DAYS
     bases: dict[str, Image] = field(default_factory=dict)
     # For each disk that has earlier images but cannot build on them, the reason why.
@@ -293,6 +295,7 @@ def write_backup(
             format=job.format,
             time_s=served.time_s,
             host=gethostname(),
+            writer=job.writer,
             config=str(job.config_file.absolute()),
             version=__version__,
             disks=disks,

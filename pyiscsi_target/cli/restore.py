@@ -79,7 +79,7 @@ def restore(
     If there is none, the intact disks of the best one are restored, and the exit status is 1.
     Nothing is overwritten. Backups do not include snapshots.
 
-    To restore one disk of an existing server, use `backups restore`.
+    To restore disks of an existing server, use `backups restore`.
     """
     source, directory = local_directory(folder), local_directory(into)
     if not source.is_dir():

@@ -7,7 +7,8 @@ fingerprints still match. After a crash, or a change while the server was down, 
 therefore reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
 
 A local writer, such as a loop device, changes the image unseen at any time. The disk therefore has
-no bitmaps from the first probe that sees such a writer until the first probe that sees none.
+no bitmaps from the first probe that sees such a writer until the first probe that sees none. A
+writer that came and went between two probes is noticed because it has closed the file.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from ..linux.closed_writers import CLOSED_WRITERS
 from ..scsi.logical_unit import LogicalUnit
 from ..storage.base import BackingStore
 from ..storage.blocks.image import BlockImage
@@ -67,6 +69,8 @@ class ChangeTracker:
         self._parents: dict[str, Fingerprint] = {}  # as they were when the disk was opened
         # The unit's command count and the image's `_modification_of` when the disk was opened
         self._at_open: tuple[int, tuple[int, int] | None] = 0, None
+        self._watch: int | None = None  # of the image, in `CLOSED_WRITERS`
+        self._closed_writers = 0  # the count of that watch that the bitmaps account for
 
     @property
     def is_being_copied(self) -> bool:
@@ -146,7 +150,10 @@ class ChangeTracker:
                 self._filter = None
 
     def _collect(self) -> None:
-        """Move the most recent changes into every bitmap."""
+        """Move the most recent changes into every bitmap, or drop them after an unseen write."""
+        closed_writers = CLOSED_WRITERS.count(self._watch)
+        if closed_writers != self._closed_writers:
+            self._bitmaps, self._closed_writers = {}, closed_writers
         if self._filter is None:
             return
         if self._filter.was_resized:
@@ -207,6 +214,9 @@ class ChangeTracker:
         parents, self._parents = _parents(store), {}
         try:
             self._at_open = self._unit.statistics.commands, await _modification_of(store)
+            if (descriptor := store.locked_fd) is not None:
+                self._watch = await run_in_thread(partial(CLOSED_WRITERS.watch, descriptor))
+                self._closed_writers = CLOSED_WRITERS.count(self._watch)
             with suppress(OSError):
                 if parents:
                     self._parents = await run_in_thread(
@@ -235,7 +245,7 @@ class ChangeTracker:
     async def suspend(self, *, keeps_content: bool) -> None:
         """Prepare for the store to be closed and reopened, as for a snapshot."""
         await self._check_unmodified(self._unit.store)
-        self._collect()
+        self._stop_watching()
         if not keeps_content or self._filter is None or not self._unit.store.is_ready:
             self.invalidate("its image was replaced")
             self._filter = None
@@ -248,7 +258,7 @@ class ChangeTracker:
         """Close the store, and save the bitmaps if that succeeds. Raises StorageError."""
         if not self._is_suspended:
             await self._check_unmodified(store)
-        self._collect()
+        self._stop_watching()
         bitmaps = {} if self._is_suspended or _hides_writes(store) else self._bitmaps
         self.invalidate("it was closed")
         self._is_suspended = False
@@ -263,6 +273,11 @@ class ChangeTracker:
             with suppress(OSError):  # including a timeout; the next backup then reads everything
                 async with asyncio.timeout(SAVE_TIMEOUT_S):
                     await run_in_thread(partial(self._save, saved, path, opened))
+
+    def _stop_watching(self) -> None:
+        """Collect the last changes before the server itself closes the image."""
+        self._collect()
+        self._watch, self._closed_writers = None, 0
 
     async def _check_unmodified(self, store: BackingStore) -> None:
         """Drop the bitmaps if the image has changed although no initiator has used it.

@@ -3,6 +3,10 @@
 The marker is a file in the state directory, which the operator may delete to serve the disk anyway.
 It is also recorded with the disk's identity, so that it follows a Ceph disk to another gateway,
 which then creates the file in its own state directory.
+
+A command marks all of its disks before it changes the first, and holds a lock while it runs. As
+long as that lock is held, a marker keeps only a disk that is being written offline. If the command
+dies, all of its markers take effect, so hosts never see the disks at two points in time.
 """
 
 import asyncio
@@ -11,6 +15,7 @@ import os
 import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from enum import StrEnum
 from pathlib import Path
 from socket import gethostname
 from typing import Any
@@ -20,14 +25,26 @@ from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
 from ..storage.file.errors import open_error
 from ..storage.file.file_mark import file_mark
+from ..storage.file.os_lock import try_lock_byte
 from ..storage.open import open_image
 from ..util.durability import sync_directory, synced_file
 from ..util.files import remove
-from ..util.permissions import open_for_owner
+from ..util.permissions import open_for_owner, open_lock_file
+from ..util.remedy import Remedy
 from ..util.threads import run_in_thread
 from .backend import Backend
 from .identity.document import IdentityRecord, RestoreRecord
 from .identity.records import state_errors
+
+_LOCK_FILE = "restore.lock"
+
+
+class Stage(StrEnum):
+    """How far a running command has got with a marked disk."""
+
+    WAITING = "waiting"
+    WRITING = "writing"
+    WRITTEN = "written"
 
 
 class RestoreMarker:
@@ -41,21 +58,42 @@ class RestoreMarker:
         self._format = backend.config.image_format
         self._file = _marker_file(backend.records.store.directory, backend.name)
 
+    def stage(self) -> str | None:
+        """The `Stage` of the disk, or None if it has no marker file."""
+        return _read(self._file).get("stage", Stage.WRITING) if self._file.exists() else None
+
+    def announce(self, command: int, arguments: dict[str, Any]) -> None:
+        """Mark a disk that the running `command` will restore with these `arguments`."""
+        # A disk that an earlier restore has left offline must stay so until it has been written.
+        stage = Stage.WRITING if self.exists() else Stage.WAITING
+        self._mark(stage=stage, command=command, arguments=arguments)
+
     def set(self) -> None:
         """Mark the disk as being restored. On failure, a disk that had no marker still has none."""
+        self._mark(stage=Stage.WRITING)
+
+    def _mark(self, **changes: Any) -> None:
         with self._errors(), ExitStack() as undo:
             if not os.path.exists(self._file):
                 undo.callback(_delete, self._file)
-            self._create(_read(self._file).get("id") or secrets.token_hex(8))
+            content = _read(self._file) | changes
+            self._create(content.get("id") or secrets.token_hex(8), content)
             undo.pop_all()
 
     def clear(self) -> None:
-        """Remove the marker, because all of the disk's content has been replaced."""
-        if self.exists():
-            with self._errors():
-                restore_id = _read(self._file).get("id")
-                _delete(self._file)
-                self._record(restore_id, None)
+        """Remove the marker, because all of the disk's content has been replaced.
+
+        If a running command restores other disks too, the marker stays until that command ends.
+        """
+        if not note_written(self._file.parent, self._disk) and self.exists():
+            self.remove()
+
+    def remove(self) -> None:
+        """Remove the marker, whatever the disk's stage."""
+        with self._errors():
+            restore_id = _read(self._file).get("id")
+            _delete(self._file)
+            self._record(restore_id, None)
 
     def exists(self, *, dry_run: bool = False) -> bool:
         """Return whether the disk is marked, after reconciling the file with the record.
@@ -68,6 +106,8 @@ class RestoreMarker:
             with suppress(DamagedState):
                 record = (self._records.of(self._disk) or IdentityRecord()).restore
             has_file = os.path.exists(self._file)
+            if has_file and self.stage() != Stage.WRITING and _is_running(self._file):
+                return False
             if not record:
                 return has_file
             if record.marker is None:
@@ -78,7 +118,7 @@ class RestoreMarker:
                 return has_file
             if record.marker != _location(self._file):
                 if not dry_run:
-                    self._create(record.id)
+                    self._create(record.id, {"arguments": record.arguments})
                 return True
             if not (has_file or dry_run):  # the operator has deleted the marker file
                 self._record(record.id, None)
@@ -106,7 +146,7 @@ class RestoreMarker:
                 await store.close()
                 raise
             await store.close()
-        raise self._interruption()
+        raise self.interruption()
 
     def require_servable(self) -> None:
         """Raise the error with which `open_store` would keep the disk offline. Changes nothing."""
@@ -118,25 +158,33 @@ class RestoreMarker:
             ) as store:
                 if asyncio.run(first_data(store, 0, store.size_bytes)) is None:
                     return
-        raise self._interruption()
+        raise self.interruption()
 
-    def _interruption(self) -> StorageError:
+    def interruption(self) -> StorageError:
+        """Return the error that keeps the disk offline. Its remedy repeats the restore."""
+        # Older versions did not record the backup.
+        arguments = _read(self._file).get("arguments") or {"folder": None, "disk": self._disk}
         return StorageError(
             StorageFault.INVALID,
-            "restoring it from a backup was interrupted; restore it again,"
-            f" or delete {self._file} to serve it as it is",
-        )
+            f"restoring it from {arguments['folder'] or 'a backup'} was interrupted; restore it"
+            f" again, or delete {self._file} to serve it as it is",
+        ).with_remedy(Remedy("Restore again", "restore-disk", arguments))
 
     def _is_replaced(self) -> bool:
         marked = _read(self._file).get("file")
         return bool(marked and self._image and file_mark(self._image) not in (None, marked))
 
-    def _create(self, restore_id: str | None) -> None:
-        _write(self._file, {"id": restore_id, "file": self._image and file_mark(self._image)})
-        self._record(restore_id, _location(self._file))
+    def _create(self, restore_id: str | None, content: dict[str, Any]) -> None:
+        file = self._image and file_mark(self._image)
+        _write(self._file, content | {"id": restore_id, "file": file})
+        self._record(restore_id, _location(self._file), content.get("arguments"))
 
-    def _record(self, restore_id: str | None, location: str | None) -> None:
+    def _record(
+        self, restore_id: str | None, location: str | None, arguments: dict[str, Any] | None = None
+    ) -> None:
         record = RestoreRecord(id=restore_id, marker=location)
+        if arguments:
+            record |= RestoreRecord(arguments=arguments)
         self._records.change(self._disk, IdentityRecord(restore=record))
 
     @contextmanager
@@ -146,6 +194,55 @@ class RestoreMarker:
                 yield
         except OSError as error:
             raise open_error(error, str(self._file)) from error
+
+
+@contextmanager
+def running_command(state_dir: Path) -> Iterator[int]:
+    """Yield a number for a command's markers, and lock that byte of the lock file meanwhile."""
+    command = secrets.randbits(48)
+    with ExitStack() as held:
+        with suppress(OSError):  # without locks, every marker takes effect immediately
+            file = held.enter_context(open(state_dir / _LOCK_FILE, "a+b", opener=open_lock_file))
+            try_lock_byte(file.fileno(), command, shared=False)
+        yield command
+
+
+def is_being_restored(state_dir: Path, disk: str) -> bool:
+    """Return whether the command that has marked a disk is still running."""
+    return _is_running(_marker_file(state_dir, disk))
+
+
+def _is_running(marker: Path) -> bool:
+    if (command := _read(marker).get("command")) is None:
+        return False
+    with (
+        suppress(OSError),
+        open(marker.with_name(_LOCK_FILE), "a+b", opener=open_lock_file) as file,
+    ):
+        return not try_lock_byte(file.fileno(), command, shared=True)
+    return False
+
+
+def note_written(state_dir: Path, disk: str) -> bool:
+    """Record that a disk has its new content, if a running command restores it with others.
+
+    Returns whether that is so, in which case the marker must stay. Raises StorageError.
+    """
+    file = _marker_file(state_dir, disk)
+    content = _read(file)
+    if not _is_running(file) or len(content["arguments"]["disk"]) == 1:
+        return False
+    try:
+        _write(file, content | {"stage": Stage.WRITTEN})
+    except OSError as error:
+        raise open_error(error, str(file)) from error
+    return True
+
+
+def awaited_backup(state_dir: Path, disk: str) -> Path | None:
+    """Return the backup that a disk needs, because its restore has not completed."""
+    arguments = _read(_marker_file(state_dir, disk)).get("arguments")
+    return Path(arguments["folder"]) if arguments else None
 
 
 def has_marker(state_dir: Path, disk: str) -> bool:

@@ -57,6 +57,17 @@ class UsageError(ExpectedError):
     kind = ErrorKind.INVALID
 
 
+class Undecided(UsageError):
+    """The user must choose between several ways to proceed. Each argument is a message line."""
+
+    @property
+    def lines(self) -> Sequence[str]:
+        return self.args
+
+    def __str__(self) -> str:
+        return " ".join(self.lines)
+
+
 class RequiresShell(ExpectedError):
     """The web UI may not do this, so it shows the equivalent `command`."""
 

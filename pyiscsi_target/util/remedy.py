@@ -38,6 +38,7 @@ COMMANDS: Mapping[str, str] = {
     "restore-disk": "backups restore CONFIG {folder} {disk}",
     "restore-identity": "backups restore-identity CONFIG",
     "run-backup-job": "schedule run CONFIG {name}",
+    "snapshot": "disk snapshot {snapshot} {disk} --config CONFIG",
     "test-notification": "notify CONFIG",
 }
 """The command of each action that is a remedy. Arguments without a placeholder become options."""
@@ -70,7 +71,8 @@ class Remedy:
         rest, words = dict(self.arguments), ["pyiscsi-target"]
         for word in COMMANDS[self.action].split():
             if (name := word.strip("{}")) != word:
-                words.append(str(rest.pop(name, None) or name.upper()))
+                value = rest.pop(name, None) or name.upper()
+                words += value if isinstance(value, list) else [str(value)]
             else:
                 words.append(self.config if word == "CONFIG" else word)
         for name, value in rest.items():

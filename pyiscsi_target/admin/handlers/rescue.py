@@ -19,10 +19,13 @@ from ...disks.reserves import measure_reserves
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import StorageError
+from ...storage.file.engine import FileIo
 from ...storage.file.new_file import data_bytes
-from ...storage.formats import format_of
-from ...storage.images.orphans import ChildIndex, listed
+from ...storage.formats import ImageFormat, format_of
+from ...storage.images.orphans import ChildIndex, listed, unlocked
 from ...storage.space import Reserves
+from ...storage.vhd.layout import read_origin
+from ...storage.vhdx.metadata import read_header_and_metadata
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
 from ..control.dispatcher import PROGRESS_INTERVAL_S
@@ -221,20 +224,43 @@ async def _lost_files(disk: ServedDisk) -> Sequence[LostFile]:
 
 
 def _require_replaceable(lost: LostFile) -> None:
-    """Raise ControlError if a link now leads to a backup or to a parent image. Blocking."""
+    """Raise ControlError unless a link now leads to a copy of the lost file. Blocking."""
     link = Path(lost.file.name)
     # Search only next to the link and its target, because another disk's drive may hang.
     index = ChildIndex({link: format_of(link)})
     if backup_with(lost.path) is not None:
-        what = "part of a backup"
+        what = "is part of a backup"
     elif children := index.children_of(lost.path):
-        what = f"the parent of {listed(children)}"
+        what = f"is the parent of {listed(children)}"
+    elif not _is_copy(lost):
+        what = "is another image"
     else:
         return
     raise ControlError(
-        f"{link} now leads to {lost.path}, which a rescue must not replace, because it is {what};"
+        f"{link} now leads to {lost.path}, which a rescue must not replace, because it {what};"
         " remove the link or undo its change, and try again"
     )
+
+
+def _is_copy(lost: LostFile) -> bool:
+    """Return whether the file at a lost file's path evidently is that image, moved. Blocking."""
+    if lost.path.name != Path(lost.file.name).name:
+        return False
+    assert isinstance(lost.file, FileIo)
+    with suppress(OSError, StorageError), unlocked(lost.path) as found:
+        return _lineage(found) == _lineage(lost.file)
+    return False
+
+
+def _lineage(file: FileIo) -> object:
+    """Return a value that an image shares with its copies, even after it has been written to."""
+    match format_of(Path(file.name)):
+        case ImageFormat.VHDX:
+            _, metadata = read_header_and_metadata(file)
+            return metadata.disk_id, metadata.has_parent  # a child inherits its parent's ID
+        case ImageFormat.VHD:
+            return read_origin(file.read_blocking, file.size_bytes, file.name).footer.unique_id
+    return file.size_bytes
 
 
 def _data_to_copy(files: Sequence[LostFile]) -> dict[FileId, int]:

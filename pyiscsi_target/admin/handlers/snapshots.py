@@ -21,7 +21,7 @@ from ...disks.in_parallel import for_each
 from ...disks.ping import Ping
 from ...disks.reopening import exchangeable_image
 from ...disks.reserves import measure_reserves
-from ...disks.restore_marker import RestoreMarker
+from ...disks.restore_marker import RestoreMarker, has_marker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
@@ -36,7 +36,7 @@ from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images, parents_of
 from ...storage.images.prepared_child import PreparedChild
-from ...storage.images.snapshot_changes import RESTORE, SnapshotChange
+from ...storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, in_thread
 from ...storage.images.snapshots import supports_differencing
 from ...storage.kept_layers import KeptLayers
@@ -181,6 +181,10 @@ class _ServedImages:
         # A restore replaces the content, so it also repairs a disk that cannot be opened.
         if change is not RESTORE and served.why_not_ready:
             raise DiskError(disk, served.why_not_ready)
+        # Between two disks of a restore, a snapshot would save them at two points in time.
+        is_marked = partial(has_marker, served.backend.records.store.directory, disk)
+        if change is TAKE and await self.read(disk, is_marked):
+            raise DiskError(disk, "is being restored from a backup")
         return image
 
     def configured_images(self) -> Images:

@@ -22,6 +22,7 @@ from ...backup.offline_lock import is_locked
 from ...backup.retention import best_copies, copies_by_identity
 from ...backup.verification import problems_of
 from ...backup.writing import remembered_format
+from ...config.disk_groups import companions, disk_groups
 from ...config.model import Config
 from ...config.values import format_size
 from ...disks.identity.document import load_records, seeds_of
@@ -71,6 +72,8 @@ class OneBackupReport(TypedDict):
     """The backup's condition. `unreadable` means that access to it is denied."""
     problems: list[str]
     disks: list[BackupDiskReport]
+    group: list[str]
+    """The disks that are restored together, if the backup has only one such group."""
 
 
 class KeptReport(TypedDict):
@@ -284,6 +287,7 @@ def _destination(
     except StorageError as error:
         unavailable = str(error)
     chains = Chains()
+    groups = [] if config is None else disk_groups(config)
     lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
     has_manifest = any(backup.manifest for backup in backups)
     return {
@@ -295,12 +299,19 @@ def _destination(
         else results.error or results.damage or results.mismatch,
         "last_success": iso_time(results.times_s[-1]) if results.times_s else None,
         "unavailable": unavailable,
-        "backups": [_backup(backup, chains) for backup in backups],
+        "backups": [_backup(backup, chains, groups) for backup in backups],
         "kept": kept_backups(config, file, folder, backups),
     }
 
 
-def _backup(backup: Backup, chains: Chains) -> OneBackupReport:
+def _only_group(backup: Backup, groups: Sequence[set[str]]) -> list[str]:
+    """Return a backup's disks that are in `groups`, unless they belong to separate ones."""
+    mapped = set[str]().union(*groups)
+    disks = [disk for disk in backup.images if disk in mapped]
+    return disks if {*disks[1:]} <= {*companions(groups, disks[:1])} else []
+
+
+def _backup(backup: Backup, chains: Chains, groups: Sequence[set[str]]) -> OneBackupReport:
     manifest, images = backup.manifest, [*backup.images.values()]
     checks = [image.check for image in images if image.check is not None]
     missing = {} if manifest is None else manifest.missing
@@ -339,4 +350,5 @@ def _backup(backup: Backup, chains: Chains) -> OneBackupReport:
             }
             for image in images
         ],
+        "group": _only_group(backup, groups),
     }

@@ -3,20 +3,24 @@
 It sends the same control requests as the commands do, so it waits for a busy disk like them.
 """
 
+import os
 import re
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
 from threading import Event
 
+from ...backup.needed_files import UNKNOWN_CHILDREN, ConfiguredFiles, configured_files
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...config.tables.backup_jobs import SnapshotJobConfig
+from ...disks.restore_marker import is_being_restored
 from ...storage.base import StorageError
-from ...storage.images.snapshots import Snapshot, list_snapshots
+from ...storage.images.snapshots import Snapshot, list_snapshots, supports_differencing
 from ...storage.schemes import image_path
 from ...util.errors import ErrorKind, ExpectedError
 from ...util.rounding import div_round_up
@@ -31,6 +35,7 @@ from .process import RunResult
 # take quadratic time, because every request reads all images to look for orphans. A single request
 # would keep every disk locked until the last merge has ended.
 _DELETION_GROUPS = 8
+_RESTORE_POLL_S = 0.2
 
 
 async def run_snapshot_job(
@@ -68,10 +73,27 @@ def _run(
 
     def expired_of(disk: str) -> list[str]:
         try:
-            return _expired(name, job, snapshots_of(disk))
+            expired = _expired(name, job, snapshots_of(disk))
         except StorageError as error:
             result.errors.append(str(error))
             return []
+        return [snapshot.name for snapshot in expired if not is_kept(disk, snapshot)]
+
+    def is_kept(disk: str, snapshot: Snapshot) -> bool:
+        why = _why_needed(snapshot, needed)
+        if snapshot.name == fullest and snapshot.is_intact:
+            why = "the later snapshots lack a disk"
+        line = f'Kept snapshot "{snapshot.name}" of disk "{disk}": {why}'
+        if why is not None and line not in result.output:
+            result.output.append(line)
+        return why is not None
+
+    def all_snapshots() -> dict[str, list[Snapshot]]:
+        found = {}
+        for disk in disks:
+            with suppress(StorageError):  # `expired_of` reports the error
+                found[disk] = snapshots_of(disk)
+        return found
 
     on_progress.set(report_merge)
     current_origin.set(Origin("job", name))
@@ -79,13 +101,21 @@ def _run(
     if job.target is not None and job.target not in config.targets:
         result.errors.append(f"its target {job.target} is not in the config")
     disks = config.disks_of_job(job)
-    existing: list[Snapshot] = []
-    for disk in disks:
-        with suppress(StorageError):  # `expired_of` reports the error later
-            existing += snapshots_of(disk)
+    while any(is_being_restored(config.server.state_dir, disk) for disk in disks):
+        require_running()
+        stopped.wait(_RESTORE_POLL_S)
+    existing = [snapshot for snapshots in all_snapshots().values() for snapshot in snapshots]
     new = _new_name(name, existing)
     if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')
+    images = [
+        image_path(config.disks[disk].path, base_dir_of(file))
+        for disk in disks
+        if disk in config.disks
+    ]
+    has_absent_disk = any(image is not None and not os.path.exists(image) for image in images)
+    fullest = _fullest(name, all_snapshots().values(), has_absent_disk=has_absent_disk)
+    needed = configured_files(config, base_dir_of(file), lambda level, text: None)
     delete = partial(request, "delete-snapshot")
     group_size = max(1, div_round_up(len(disks), _DELETION_GROUPS))
     # Delete expired snapshots even if taking the new snapshot has failed, because the cause may
@@ -93,6 +123,35 @@ def _run(
     for start in range(0, len(disks), group_size):
         _delete_expired([*disks][start : start + group_size], expired_of, delete, result)
     return result
+
+
+def _fullest(job: str, snapshots: Iterable[list[Snapshot]], *, has_absent_disk: bool) -> str | None:
+    """Return the job's newest snapshot among those that the most disks have.
+
+    An absent disk may have any of them, but it has the oldest for certain, so that is returned.
+    """
+    own = [
+        snapshot
+        for of_disk in snapshots
+        for snapshot in of_disk
+        if snapshot.label.job == job and snapshot.is_intact
+    ]
+    own.sort(key=_position, reverse=not has_absent_disk)
+    counts = Counter(snapshot.name for snapshot in own)
+    return max(counts, key=counts.__getitem__, default=None)
+
+
+def _why_needed(snapshot: Snapshot, needed: ConfiguredFiles) -> str | None:
+    """Return why a snapshot may be the parent of another disk, if it may.
+
+    The server finds only those children that it can read, and that are next to a served image.
+    """
+    if not supports_differencing(snapshot.path):
+        return None
+    if not needed.is_state_readable:
+        return UNKNOWN_CHILDREN
+    user = needed.foreign_children.get(snapshot.path)
+    return None if user is None else f"{user} uses it"
 
 
 def _delete_expired(
@@ -177,9 +236,9 @@ def _new_name(job: str, existing: list[Snapshot]) -> str:
     return next(name for name in names if name not in used)
 
 
-def _expired(name: str, job: SnapshotJobConfig, snapshots: list[Snapshot]) -> list[str]:
+def _expired(name: str, job: SnapshotJobConfig, snapshots: list[Snapshot]) -> list[Snapshot]:
     """Return the job's partly deleted snapshots, and those beyond `keep`, oldest first."""
     own = [snapshot for snapshot in snapshots if snapshot.label.job == name]
     own.sort(key=_position)
     kept = [snapshot for snapshot in own if snapshot.is_intact][-job.keep :]
-    return [snapshot.name for snapshot in own if snapshot not in kept]
+    return [snapshot for snapshot in own if snapshot not in kept]

@@ -73,9 +73,8 @@ _COMPLETERS: Mapping[str, completion.Completer | None] = {
     "target remove name": completion.targets,
 }
 
-# The advice for commands that users expect to accept several disks or backups.
+# The advice for commands that users expect to accept several backups.
 _ONE_AT_A_TIME = {
-    "backups restore": "restore one disk at a time, each from the same backup",
     "backups delete": "delete one backup at a time",
 }
 

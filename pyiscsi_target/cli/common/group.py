@@ -68,7 +68,7 @@ _RELATED = (
     },
     {
         "disk restore": "Revert disks to a snapshot.",
-        "backups restore": "Restore one disk of this server from its backup.",
+        "backups restore": "Restore disks of this server from a backup.",
         "backups restore-server": "Recover a lost server, and keep what has survived.",
         "backups restore-identity": "Restore lost serial numbers and WWNs, but no data.",
         "restore": "Write a backup to a new directory, as a separate server.",

@@ -12,12 +12,13 @@ import click
 
 from ...admin.actions.configs import disk_path
 from ...admin.actions.disk_inventory import list_disks
+from ...admin.actions.disks.new_image import require_constant_parent
 from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
 from ...admin.actions.inventory import current_status
 from ...admin.control.command_line import command_line
 from ...admin.control.config_detection import configs_with, disks_by_file
 from ...admin.jobs.backup_client import server_reserves
-from ...config.load import load_config
+from ...config.load import ConfigError, load_config
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, Fix, ImageKind, StorageError, StorageFault
 from ...storage.block_sizes import partitioned_block_size
@@ -51,7 +52,7 @@ from ...util.files import remove, require_closed
 from ...util.rounding import round_up
 from ..common import completion
 from ..common.backup_guard import protect_images, reject_original, why_unchangeable
-from ..common.config_file import image_config_argument
+from ..common.config_file import find_config, image_config_argument
 from ..common.options import (
     DISK_SIZE,
     KINDS,
@@ -119,6 +120,7 @@ def create(
     if parent_name is not None:
         found = find_image(parent_name, config, parent_folders)
         parent, parent_folders = found.path, found.parent_folders
+        _require_constant(parent, found.config or config or find_config())
     kind = (
         KINDS[kind_name] if kind_name else ImageKind.DIFFERENCING if parent else ImageKind.DYNAMIC
     )
@@ -166,6 +168,16 @@ def create(
     warn_of_name(path, image_format)
     if parent is not None:
         _warn_of_folder(path, parent)
+
+
+def _require_constant(parent: Path, file: Path | None) -> None:
+    """Raise StorageError if the config `file`, or one next to the parent, serves that writable."""
+    configs = [config for _, config in configs_with([parent])]
+    if file is not None:
+        with suppress(ConfigError):  # the command works without a config
+            configs.append(load_config(file))
+    for config in configs:
+        require_constant_parent(config, parent)
 
 
 def _warn_of_folder(path: Path, parent: Path) -> None:
@@ -243,7 +255,7 @@ def convert(
         asyncio.run(_convert_to_ceph(disk, name, login))
         add_result(path=str(target), format="rbd", kind=kind_name)
         echo(f"{target}: verified copy of {source}")
-        _warn_of_sector_size(target, None, _sector_bytes(image, disk))
+        _warn_of_sector_size(target, _sector_bytes(image, disk))
         return
     image_format = FORMATS[format_name] if format_name else format_of(target)
     require_mounted(target)
@@ -259,6 +271,13 @@ def convert(
     source_sector_bytes, sector_bytes = _sector_bytes(image, disk), sector_size
     if not sector_size:
         sector_bytes = source_sector_bytes if image_format is ImageFormat.VHDX else SECTOR_BYTES
+    if image_format is ImageFormat.VHD and source_sector_bytes != SECTOR_BYTES and not sector_size:
+        disk.close_blocking()
+        raise StorageError(
+            StorageFault.INVALID,
+            f"{source}: has {source_sector_bytes}-byte sectors, which a VHD cannot have, so"
+            " initiators could not read the copy; convert the disk to a .vhdx file instead",
+        )
     wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_bytes)
     # Finishing the new file may wait for the file system, so do that after the event loop has
     # ended.
@@ -267,8 +286,8 @@ def convert(
     add_result(path=target, format=image_format.name.lower(), kind=kind_name)
     echo(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
     warn_of_name(target, image_format)
-    if not sector_size and image_format is not ImageFormat.VHDX:
-        _warn_of_sector_size(target, image_format, source_sector_bytes)
+    if not sector_size and image_format is ImageFormat.RAW:
+        _warn_of_sector_size(target, source_sector_bytes)
 
 
 def _sector_bytes(image: Image, disk: BackingStore) -> int:
@@ -283,16 +302,14 @@ def _sector_bytes(image: Image, disk: BackingStore) -> int:
     return _LARGE_SECTOR_BYTES if _LARGE_SECTOR_BYTES in sizes else SECTOR_BYTES
 
 
-def _warn_of_sector_size(copy: Path, image_format: ImageFormat | None, sector_bytes: int) -> None:
-    """Warn that a copy does not record the disk's sector size. `image_format` is None for Ceph."""
+def _warn_of_sector_size(copy: Path, sector_bytes: int) -> None:
+    """Warn that a raw or Ceph copy does not record the disk's sector size."""
     if sector_bytes == SECTOR_BYTES:
         return
-    remedy = f"serve it with block_size = {sector_bytes}"
-    if image_format is ImageFormat.VHD:
-        remedy = "convert the disk to a .vhdx file instead"
     echo(
         f"{copy}: warning: this format cannot record the disk's sector size of {sector_bytes}"
-        f" bytes, without which initiators cannot read its partitions; {remedy}",
+        f" bytes, without which initiators cannot read its partitions; serve it with"
+        f" block_size = {sector_bytes}",
         err=True,
     )
 

@@ -21,6 +21,7 @@ from ...config.tables.fields import Reach, Trait, keys_with
 from ...state.store import StateError, StateReader
 from ...storage.file.file_mark import file_mark
 from ...storage.formats import ImageFormat, format_of
+from ...storage.images.orphans import parents_of
 from ...util.durability import sync_directory
 from ...util.files import remove
 from ...util.permissions import open_for_owner
@@ -61,7 +62,24 @@ def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | No
     )
     if image is not None and (modified_ns := _modified_ns(image)) is not None:
         record |= Detachment(time_s=time.time(), modified_ns=modified_ns)
+        if parents := [str(parent) for parent in parents_of(image)]:
+            record |= Detachment(parents=parents, directory=file_mark(image.parent))
     return record
+
+
+def parents_of_absent(image: Path, detachment: Detachment) -> list[Path]:
+    """Return the parents that an image needs if it cannot be examined now. Blocking.
+
+    An image that is missing from the very directory that it was in has been deleted. If that
+    directory is missing too, or is another one, the image may be on a drive that is unplugged.
+    """
+    if os.path.exists(image):
+        if os.access(image, os.R_OK):
+            return []
+    elif (directory := file_mark(image.parent)) and detachment.directory in (None, directory):
+        return []
+    parents = [*detachment.parents, detachment.settings.get("differencing_of")]
+    return [Path(parent) for parent in parents if parent]
 
 
 def _as_in_config(disk: DiskConfig, keys: set[str]) -> dict[str, Any]:

@@ -70,6 +70,8 @@ class Detachment(_Stored):
     discard_on_exit: bool = False
     settings: dict[str, Any] = {}  # the config keys that determined the disk's identity and layout
     other_settings: dict[str, Any] = {}  # the disk's other config keys
+    parents: list[str] = []  # the paths of the image's parents
+    directory: str | None = None  # the file mark of the image's directory, if it has parents
 
 
 class RestoreRecord(_Stored):
@@ -77,6 +79,7 @@ class RestoreRecord(_Stored):
 
     id: str | None = None
     marker: str | None = None  # the marker file's host and path; None once the restore completes
+    arguments: dict[str, Any] | None = None  # those of the action that repeats the restore
 
 
 class IdentityRecord(_Stored):

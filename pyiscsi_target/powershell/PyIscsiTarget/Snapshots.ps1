@@ -135,7 +135,7 @@ function Restore-IscsiVirtualDisk {
         $snapshot = Find-Snapshot $PSCmdlet $SnapshotId $InputObject
         if (-not $snapshot) { return }
         if ($snapshot.IsConnected -and -not $Force -and -not (Wait-SilentSession $PSCmdlet $snapshot)) { return }
-        $null = Invoke-Cli $PSCmdlet 'disk restore' $snapshot.Arguments @{ config = $snapshot.Config; force = $Force }
+        $null = Invoke-Cli $PSCmdlet 'disk restore' $snapshot.Arguments @{ config = $snapshot.Config; force = $Force; alone = $true }
     }
 }
 
@@ -201,7 +201,7 @@ function Wait-SilentSession($Cmdlet, [hashtable] $Snapshot) {
     $announced = $null  # the silent sessions of the first preview
     $end = $null  # of the grace period, once they have closed
     while ($true) {
-        $run = Get-CliRun $Cmdlet 'disk restore' $Snapshot.Arguments @{ config = $Snapshot.Config; 'dry-run' = $true }
+        $run = Get-CliRun $Cmdlet 'disk restore' $Snapshot.Arguments @{ config = $Snapshot.Config; 'dry-run' = $true; alone = $true }
         $sessions = Get-Fact $run silent_sessions
         $harmful = Get-Fact $run harmful
         if ($sessions -and $sessions.waiting -and -not $announced) {

@@ -15,6 +15,8 @@ from ..truncation import why_incomplete
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhdx.disk import VhdxDisk
+from .snapshot_marks import read_label
+from .snapshots import require_full_length
 from .truncated import find_truncation
 
 _DAMAGE = frozenset({StorageFault.INVALID, StorageFault.SHORT, StorageFault.MISSING})
@@ -36,6 +38,7 @@ async def check_image(
     try:
         if image_format is None:
             require_format(path, format_of(path), "--format {}")
+        require_full_length(path, read_label(path))
         disk = open_image(
             path,
             read_only=True,

@@ -20,16 +20,17 @@ from ....backup.destination import (
 )
 from ....backup.offline_lock import holding
 from ....backup.pruning import has_unfinished, remove_unfinished
-from ....backup.verification import changed_files, problems_of, verify_images
+from ....backup.verification import verify_images
 from ....config.model import Config
 from ....util.errors import ErrorKind, UsageError
-from ...control import NotRunning, ask
+from ...control import Json, NotRunning, ask
 from ...control.events import report_event
 from ...jobs.backup_report import known_destinations
 from ...monitoring.alerts.last_backups import report, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
 from .backup_removal import delete_backup, release_disk
+from .damage import damage_summary, problems_in, report_damage, with_relatives
 from .web_backups import is_permitted, is_permitted_backup, outside_config
 
 Folder = Annotated[Text, FormField("Destination or backup")]
@@ -100,26 +101,26 @@ def _verify(
     images = [image for backup in backups for image in backup.images.values()]
     with holding(destination / VERIFY_LOCK), context.progress("verifying") as progress:
         verify_images(images, context.inform, progress, since_s)
+        everything = with_relatives(context, backups, progress) if backups else []
+    # A backup with --keep may have removed some meanwhile.
+    everything = [backup for backup in everything if backup.path.exists()]
+    problems = {backup: problems_in(backup) for backup in reversed(everything)}
+    is_damaged = any(problems.get(backup) for backup in backups)
     lines, damaged = [], []
-    for backup in reversed(backups):
-        if not backup.path.exists():  # a backup with --keep has removed it meanwhile
-            continue
-        problems = [text for image in backup.images.values() for text in problems_of(image, None)]
-        if backup.manifest is None:
-            problems.append(str(backup.error))
-        else:
-            harmless = "; restoring does not need it" if backup.manifest.files else ""
-            problems += [f"{name} has changed{harmless}" for name in changed_files(backup)]
-        lines += [f"{backup.path}: {text}" for text in problems] or [f"{backup.path} is intact."]
-        damaged += [backup.path.name] if problems else []
+    for backup, texts in problems.items():
+        if texts and is_damaged:
+            lines += [f"{backup.path}: {text}" for text in texts]
+            damaged.append(backup.path.name)
+        elif backup in backups:
+            lines.append(f"{backup.path} is intact.")
     if any(copy.entry.format == "vhdx" and copy.check and copy.check.is_damaged for copy in images):
         text = "A restore may salvage damaged VHDX images, and its dry run shows what is lost."
         context.inform(logging.INFO, text)
-    summary = f"verification found damage in {', '.join(damaged)}" if damaged else None
+    summary = damage_summary(everything) if damaged else None
     # A result without damage may clear the alert only if all backups in the destination were read.
     is_conclusive = damaged or (folder == destination and not denied)
-    if config is not None and is_conclusive and destination in known_destinations(config):
-        try_report(config.server.state_dir, destination, damage=summary)
+    if config is not None and is_conclusive:
+        report_damage(config, destination, summary)
     outcome = Outcome(tuple(lines), (summary, *errors) if summary else tuple(errors))
     paths = [str(destination / name) for name in damaged]
     return outcome.with_result(folder=str(folder), damaged=paths)
@@ -227,6 +228,7 @@ class DeleteBackup(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         path = local_directory(self.folder)
+        deleted = Backup.load(path)
         outcome = delete_backup(context, path)
         if context.dry_run:
             only_copies = [
@@ -241,13 +243,31 @@ class DeleteBackup(Action):
         elif not outcome.errors:
             config = context.load()
             report_event(config.server.state_dir, "backup_deleted", path=str(path))
-            known = known_destinations(config).get(path.parent)
-            if known and known.id and not known.is_changed and not directories_in(path.parent):
-                # The destination is now empty, so its next backup may have any destination ID.
-                try_report(config.server.state_dir, path.parent, id=None)
+            _report_deletion(config, deleted)
         return outcome.with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:
         if not is_permitted_backup(context.load(), Path(self.folder)):
             raise outside_config(self.folder, self.command)
         return self
+
+
+def _report_deletion(config: Config, deleted: Backup) -> None:
+    """Keep the alerts and the last successful backup from referring to a deleted backup."""
+    destination = deleted.path.parent
+    if (known := known_destinations(config).get(destination)) is None:
+        return
+    remaining = backups_in(destination)
+    changes: Json = {}
+    if known.damage:
+        changes["damage"] = damage_summary([left for left in remaining if not left.why_denied()])
+    if deleted.manifest is not None:
+        began_s = deleted.manifest.time_s
+        others_s = [left.manifest.time_s for left in remaining if left.manifest is not None]
+        next_s = min((time_s for time_s in others_s if time_s > began_s), default=inf)
+        if ends_s := [end_s for end_s in known.times_s if began_s <= end_s < next_s]:
+            changes["deleted_s"] = ends_s[0]
+    if known.id and not known.is_changed and not directories_in(destination):
+        changes["id"] = None  # the destination is empty, so its next backup may have any ID
+    if changes:
+        try_report(config.server.state_dir, destination, **changes)

@@ -1,8 +1,7 @@
 """Finds the settings that a detached disk gets back, along with its identity, when it is attached.
 
 Initiators see the same disk again, so they would not notice that its write cache is now on, for
-example. Write protection is not restored, because a protected image is often attached in order to
-patch it.
+example.
 """
 
 import logging
@@ -16,6 +15,7 @@ from ....config.editing.edit import inline_text
 from ....config.model import Config, DiskConfig
 from ....config.tables.fields import LoadContext, Trait, keys_with
 from ....disks.identity.detached import recorded_images
+from ....disks.identity.document import Detachment
 from ....disks.identity.images import KnownDisks
 from ....storage.create import SECTOR_BYTES
 from ....storage.images.orphans import identity, parents_of
@@ -26,15 +26,16 @@ from ..context import ActionContext, Inform
 def previous_settings(
     name: str, image: Path, config: Config, known: KnownDisks, context: ActionContext
 ) -> dict[str, Any]:
-    """Return the settings of the detached disk `name`, and warn if it was write-protected."""
+    """Return the settings of the detached disk `name`, including its write protection."""
     former_names = known.names_of(image)
     # Also compare file identities, because `image` may be a link to a recorded image.
     for recorded in recorded_images(config.server.state_dir):
         if identity(recorded.path) == identity(image):
             former_names.append(recorded.name)
-    _warn_if_protected([name, *former_names], image, known, context.inform)
     detachment = known.detachment_of(name)
     settings = detachment.settings | detachment.other_settings
+    for former_name in (name, *former_names):
+        settings |= _protection(known.detachment_of(former_name))
     if name not in former_names or settings.get("block_size") == SECTOR_BYTES:
         settings.pop("block_size", None)  # `new_disk` determines it from the image
     # Drop a setting that must be unique, such as a serial number, if another disk now has the same
@@ -50,8 +51,8 @@ def previous_settings(
 
 def warn_of_lost_settings(name: str, image: Path, known: KnownDisks, inform: Inform) -> None:
     """Warn that a detached disk loses its settings when `serve` or `init` adds it again."""
-    _warn_if_protected([name], image, known, inform)
-    if settings := known.detachment_of(name).other_settings:
+    detachment = known.detachment_of(name)
+    if settings := _protection(detachment) | detachment.other_settings:
         inform(
             logging.WARNING,
             f'{image}: disk "{name}" was detached, and is added without its previous settings; to'
@@ -59,21 +60,8 @@ def warn_of_lost_settings(name: str, image: Path, known: KnownDisks, inform: Inf
         )
 
 
-def _warn_if_protected(names: list[str], image: Path, known: KnownDisks, inform: Inform) -> None:
-    for name in names:
-        detachment = known.detachment_of(name)
-        if detachment.read_only:
-            was, key = "was read-only", "read_only"
-        elif detachment.discard_on_exit:
-            was, key = "discarded its writes", "discard_on_exit"
-        else:
-            continue
-        inform(
-            logging.WARNING,
-            f'{image}: disk "{name}" {was}, but is attached as writable; to protect it, set'
-            f" {key} = true in the config",
-        )
-        return
+def _protection(detachment: Detachment) -> dict[str, Any]:
+    return detachment.model_dump(include={"read_only", "discard_on_exit"}, exclude_defaults=True)
 
 
 def rejected_keys(table: Mapping[str, Any], file: Path) -> set[str]:

@@ -5,7 +5,7 @@ All functions block.
 
 import logging
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,9 +22,8 @@ from ....storage.images.snapshots import (
 )
 from ....storage.schemes import image_path
 from ....storage.snapshot_names import snapshot_path
+from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
-from ...control.requests import describe_disks
-from ..configs import find_disk, listed
 from ..context import ActionContext
 
 
@@ -34,7 +33,11 @@ def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
     Raises ExpectedError.
     """
     config = context.load()
-    _require_snapshot_name(name, config)
+    if name == "list":
+        raise UsageError("to list snapshots, use `disk snapshots`")
+    if os.path.isfile(name):
+        raise UsageError(f'"{name}" is a file; specify a name for the snapshot first')
+    require_snapshot_name(name, config)
     files = _image_files(config, context.file)
     images: dict[str, Path] = {}
     for disk, settings in config.disks.items():
@@ -57,19 +60,12 @@ def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
     return [*images]
 
 
-def _require_snapshot_name(name: str, config: Config) -> None:
-    """Raise UsageError if a command's only argument is probably not meant as a snapshot's name."""
-    if name == "list":
-        raise UsageError("to list snapshots, use `disk snapshots`")
-    if kind := _other_meaning(name, config):
-        raise UsageError(f'"{name}" is a {kind}; specify a name for the snapshot first')
-
-
-def _other_meaning(name: str, config: Config) -> str | None:
-    """Return "disk" or "file" if `name` is also the name of a disk or a file, or else None."""
-    if name in config.disks:
-        return "disk"
-    return "file" if os.path.isfile(name) else None
+def require_snapshot_name(name: str, config: Config) -> None:
+    """Raise UsageError if a new snapshot's name is that of a disk, which it would then omit."""
+    is_image = Path(name).suffix.lower() in IMAGE_SUFFIXES and os.path.isfile(name)
+    if name in config.disks or is_image:
+        error = UsageError(f'"{name}" is a disk; specify a name for the snapshot first')
+        raise error.about("snapshot", "must not be the name of a disk")
 
 
 def _why_left_out(disk: DiskConfig, image: Path | None) -> str | None:
@@ -108,19 +104,6 @@ def warn_if_job_skips(job: str, disk: str, image: Path | None, context: ActionCo
     return why is not None
 
 
-def warn_of_ambiguous_name(
-    name: str, disks: Collection[str], config: Config, context: ActionContext
-) -> None:
-    """Warn if the first argument of `disk snapshot` was probably meant as a disk or the config."""
-    kind = _other_meaning(name, config)
-    if kind and not context.from_web_ui and find_disk(config, name) not in disks:
-        context.inform(
-            logging.WARNING,
-            f'"{name}" is a {kind}, but the first argument is the name of the snapshot, so it'
-            f" covers only {describe_disks([*disks])}.",
-        )
-
-
 def disks_with_snapshot(name: str, config: Config, file: Path) -> list[str]:
     """Return the disks that have a snapshot with this name, skipping unreadable ones."""
     disks = []
@@ -133,35 +116,11 @@ def disks_with_snapshot(name: str, config: Config, file: Path) -> list[str]:
     return disks
 
 
-def warn_of_omitted_disks(
-    name: str, disks: Collection[str], config: Config, context: ActionContext
-) -> None:
-    """Warn if a restore leaves out disks that have the same snapshot."""
-    rest = {disk: settings for disk, settings in config.disks.items() if disk not in disks}
-    others = disks_with_snapshot(name, config.model_copy(update={"disks": rest}), context.file)
-    if others:
-        context.inform(
-            logging.WARNING,
-            f'This restore leaves out other disks that have snapshot "{name}": {listed(others)}.',
-        )
-
-
-def warn_of_expiring_disks(
-    name: str, disks: Collection[str], config: Config, context: ActionContext
-) -> None:
-    """Warn if `--keep` leaves out disks whose snapshot of the same name a job may still delete."""
-    files = _image_files(config, context.file)
-    others = [
-        disk
-        for disk in disks_with_snapshot(name, config, context.file)
-        if disk not in disks and read_label(snapshot_path(files[disk], name)).job
-    ]
-    if others:
-        context.inform(
-            logging.WARNING,
-            f'This change leaves out other disks that have snapshot "{name}": {listed(others)}.'
-            " The job will delete their snapshots unless you keep them too.",
-        )
+def disks_with_scheduled_snapshot(name: str, config: Config, file: Path) -> list[str]:
+    """Return the disks that have a snapshot with this name that a job has taken."""
+    files = _image_files(config, file)
+    disks = disks_with_snapshot(name, config, file)
+    return [disk for disk in disks if read_label(snapshot_path(files[disk], name)).taken_by]
 
 
 def _image_files(config: Config, file: Path) -> Mapping[str, Path]:

@@ -1,7 +1,6 @@
 """Warns, during a restore, about other copies that the user may need. All functions block."""
 
 import logging
-import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -15,15 +14,11 @@ from ....backup.catalog import (
     without_backups,
 )
 from ....backup.destination import Backup, Image, is_backup
-from ....backup.retention import expired
-from ....config.load import real_paths
 from ....config.model import Config
 from ....disks.identity.document import load_records, seeds_in
 from ....state.store import StateReader
-from ...control.command_line import command_line
-from ...jobs.backup_report import current_seeds, known_destinations
+from ...jobs.backup_report import known_destinations
 from ...monitoring.alerts.last_backups import absent_destinations
-from ..configs import listed
 from ..context import ActionContext
 
 
@@ -51,52 +46,6 @@ def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterato
     if copy.seed not in seeds_in(current).values():
         forgotten = [folder for folder in job_destinations(copy.backup) if folder in known]
     yield from absent_warnings(absent_from(config, backups, forgotten), copy)
-    if len(copy.backup.images) > 1:
-        yield from _expiry_warnings(context, config, copy.backup, backups)
-
-
-def _expiry_warnings(
-    context: ActionContext, config: Config, used: Backup, backups: Sequence[Backup]
-) -> Iterator[str]:
-    """Yield a warning if a job may delete the `used` backup before its other disks are restored."""
-    folder, jobs = used.path.parent, config.backup_jobs
-    neighbors = [backup for backup in backups if backup.path.parent == folder]
-    coming = [seed for seed in current_seeds(config).values() if seed]
-    destinations = real_paths({name: str(job.destination) for name, job in jobs.items()})
-    for name, job in jobs.items():
-        if job.keep is None or destinations.get(name) != os.path.realpath(folder):
-            continue
-        if any(backup.path == used.path for backup in expired(neighbors, job.keep, coming)):
-            advice = context.wording(
-                cli=f"keep all backups for now, and go back to --keep {job.keep} later: "
-                + command_line("schedule", "change", str(context.file), name, "--keep", "all"),
-                web='edit the job, and set "Backups to keep" to "all" until you have finished.',
-            )
-            yield (
-                f'The next run of job "{name}" will delete {used.path}, and may begin at any time.'
-                f" If you still need its other disks, {advice}"
-            )
-
-
-def warn_of_related_disks(
-    context: ActionContext, config: Config, disk: str, targets: Iterable[str], copy: Image
-) -> None:
-    """Warn if the copy's backup also has other disks of the `targets`."""
-    names_by_seed = {seed: name for name, seed in current_seeds(config).items() if seed}
-    images = copy.backup.images.values()
-    # Match by seed, in case a disk was renamed. Fall back on the name, in case its identity was
-    # lost with the state directory.
-    backed_up = {names_by_seed.get(image.seed or "", image.disk) for image in images}
-    mapped = {name for target in targets for name in config.targets[target].disks}
-    if others := sorted((backed_up & mapped) - {disk}):
-        names = listed([f'"{other}"' for other in others])
-        context.inform(
-            logging.WARNING,
-            f"The backup also has other disks of the same target: {names}. A database needs all"
-            f" of its disks from the same backup, {copy.backup.path}. Unless you have already"
-            ' restored them from it, read "Restoring all disks of a database" under Emergencies in'
-            " the manual before you reconnect the initiators.",
-        )
 
 
 def absent_from(config: Config, backups: Sequence[Backup], used: Iterable[Path] = ()) -> Absent:

@@ -41,11 +41,13 @@ from ...hosting.file_advice import space_limit_warnings
 from ...hosting.grants.plan import Needs
 from ...jobs.backup_client import server_reserves
 from ..applying import apply_edit
+from ..backups.damage import report_new_damage
 from ..configs import listed
 from ..context import ActionContext, Outcome
 from ..locks import Lock, backups_lock
 from .recovery_additions import Additions, StagedCopy
 from .recovery_plan import Plan, image_directories
+from .standalone_image import require_unchanged
 
 
 class _KnownDamage(NamedTuple):
@@ -97,6 +99,22 @@ class Recovery:
             final_plan = self._write_all(plan, locks)
             return self._commit(context, final_plan, self._written)
 
+    def run_verified(self, content: Content) -> Outcome:
+        """Like `run`, for one copy that the caller has verified. A dry run does not read it."""
+        context = self._context
+        self._inspector.add(content)
+        plan = self._make_plan(self._inspector)
+        self._find_leftovers(plan)
+        if context.dry_run:
+            return self._preview_unread(plan)
+        self._delete_leftovers(plan)
+        with ExitStack() as locks, context.progress("copying") as progress:
+            staged = self._prepare(plan, context)
+            require_unchanged(content, self._write(staged[content.image.disk], locks, progress))
+            if content.salvage_warning:
+                context.inform(logging.WARNING, content.salvage_warning)
+            return self._commit(context, plan, staged)
+
     def _preview_unread(self, plan: Plan) -> Outcome:
         """Preview a plan without reading its copies, because the web UI cannot wait for that."""
         context = self._context
@@ -125,6 +143,7 @@ class Recovery:
                 damaged = self._write_until_damage(plan, locks, progress)
                 if damaged is None:
                     return plan
+                report_new_damage(context, [damaged.image], progress)
                 if context.from_web_ui and damaged.image.path in previewed_as_good:
                     # The damage is now recorded, so the next preview can select an older backup.
                     why = "; ".join(damaged.problems)

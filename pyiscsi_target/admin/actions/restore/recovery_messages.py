@@ -140,13 +140,23 @@ def _copy_command(snapshot: Survivor) -> str:
     return shell.join(words)
 
 
-def ask_for_copies(words: Vocabulary, newest: Mapping[str, Image], complete: Backup) -> str:
+def ask_for_copies(
+    words: Vocabulary, newest: Mapping[str, Image], survivors: Sequence[str], complete: Backup
+) -> str:
+    """Return the question of whether the disks may be from different times.
+
+    `survivors` are the disks that keep their image, although they share a target with a copy.
+    """
     assert complete.manifest is not None
-    times = (f'"{disk}" {local_time(copy.manifest.time_s)}' for disk, copy in newest.items())
+    times = [f'"{disk}" {local_time(copy.manifest.time_s)}' for disk, copy in newest.items()]
+    times += [f'"{disk}" keeps its image' for disk in survivors]
+    problem = "The newest usable copies of the disks are in different backups."
+    if survivors:
+        problem = "The images that have survived are newer than the copies of the other disks."
     return (
-        f"The newest intact copies of the disks are in different backups. Choose {words.newest} for"
-        f" those ({', '.join(times)}), or {words.same_time} for all disks as of"
-        f" {local_time(complete.manifest.time_s)}, as a database and its log require."
+        f"{problem} Choose {words.newest} for the newest data ({', '.join(times)}), or"
+        f" {words.same_time} for all disks as of {local_time(complete.manifest.time_s)}, as a"
+        " database and its log require."
     )
 
 

@@ -1,21 +1,19 @@
 """The plan of a recovery: which copy each disk comes from, and where it is written.
 
 The candidates are the copies of one disk, newest first (`backup.restore.selection`). A copy counts
-as intact until reading it shows otherwise, and then the plan is made again. That holds even if an
-earlier verification has recorded damage, because reading may salvage the data. The first row that
-applies decides:
+as intact until reading it shows otherwise, and then the plan is made again. A copy with recorded
+damage is read first, because that may salvage its data. The web UI cannot wait for that, so it
+believes the record. The first row that applies decides:
 
     situation                                             the copy that is used
     ----------------------------------------------------  -----------------------------------------
-    in the web UI, an intact copy has no recorded damage  the first such copy
     a copy is intact                                      the first such copy
     without --damaged                                     none
     a copy is not known to have lost all of its data      the first such copy, despite its damage
     otherwise                                             none
 
 A disk of a lost server may keep an image that has survived instead (`backup.restore.decision`).
-A disk that is still in the config needs no `Plan`. `restore_existing` reads its copies before it
-chooses, and then follows the same table without its first row.
+Only a separate copy or a lost server has several candidates: other restores use one backup.
 """
 
 import os
@@ -23,7 +21,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ....backup.catalog import first_good
 from ....backup.destination import Backup, Image
 from ....backup.restore.decision import Survivor
 from ....backup.restore.salvage import Inspector
@@ -64,16 +61,17 @@ class Choice:
 def choose_copy(
     copies: Sequence[Image], inspector: Inspector, context: ActionContext, *, damaged: bool = False
 ) -> Choice:
-    """Choose one of a disk's copies by the table in the module's docstring, without reading any."""
+    """Choose one of a disk's copies by the table in the module's docstring."""
     if not copies:
         return Choice(None)
     chosen = _first_intact(copies, inspector, context)
     if chosen is None and damaged:
         chosen = _first_with_data(copies, inspector)
     if chosen is None:
-        problems = [*inspector.known_problems(copies[0])]
+        problems = inspector.known_problems(copies[0]) or [*problems_of(copies[0])]
         if not damaged:
-            problems.append("damaged and incomplete disks are restored only with --damaged")
+            switch = context.wording(cli="--damaged", web='"Restore what remains"')
+            problems = [*problems, f"damaged and incomplete disks are restored only with {switch}"]
         return Choice(None, problems=problems)
     skipped = copies[: copies.index(chosen)]
     return Choice(chosen, _why_skipped(skipped, inspector), [*inspector.known_problems(chosen)])
@@ -82,18 +80,13 @@ def choose_copy(
 def _first_intact(
     copies: Sequence[Image], inspector: Inspector, context: ActionContext
 ) -> Image | None:
-    """Return the first copy that may be intact.
-
-    The command line tries even a copy with recorded damage, because reading may salvage all of its
-    data. The web UI previews without reading, and must then restore what it has previewed, so it
-    prefers copies without recorded damage.
-    """
-    intact = [copy for copy in copies if not inspector.known_problems(copy)]
-    if not intact:
-        return None
-    if context.from_web_ui:
-        return first_good(intact) or intact[0]
-    return intact[0]
+    """Return the first copy that is not known to be damaged."""
+    for copy in copies:
+        if inspector.known_problems(copy):
+            continue
+        if copy.is_good or (not context.from_web_ui and inspector.read(copy).is_intact):
+            return copy
+    return None
 
 
 def _first_with_data(copies: Sequence[Image], inspector: Inspector) -> Image | None:

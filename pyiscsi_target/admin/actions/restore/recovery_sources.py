@@ -19,11 +19,12 @@ from ....backup.restore.salvage import Inspector
 from ....backup.restore.saved_config import SavedConfig, newest_config
 from ....backup.restore.selection import Candidate, candidates_in, own_copies
 from ....backup.restore.survivors import FormerImage, SurvivingState
+from ....config.disk_groups import companions, disk_groups
 from ....config.load import disk_files
 from ....config.model import Config
 from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
-from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ....util.errors import ErrorKind, ExpectedError, Undecided, UsageError
 from ..backups.web_backups import is_permitted
 from ..configs import listed
 from ..context import ActionContext
@@ -32,17 +33,6 @@ from . import recovery_messages as messages
 from .other_copies import absent_from, backups_everywhere
 from .recovery_access import denied_files, require_access, require_readable
 from .recovery_plan import Choice, Plan, choose_copy, image_directories, old_directory
-
-
-class Undecided(UsageError):
-    """The user must choose where a disk's data comes from. Each argument is a message line."""
-
-    @property
-    def lines(self) -> Sequence[str]:
-        return ["Nothing was restored, because a decision is needed.", *self.args]
-
-    def __str__(self) -> str:
-        return " ".join(self.lines)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,9 +194,12 @@ class Planner:
             plan = self._same_time(plan, inspector)
             questions = {}
         lines = [*questions.values()]
-        if self._choices.copies is None and len({copy.backup for copy in plan.copies.values()}) > 1:
-            complete = self._most_complete(inspector)
-            lines.append(messages.ask_for_copies(self._words, plan.copies, complete))
+        if self._choices.copies is None:
+            beside_copies = companions(disk_groups(plan.saved.config), plan.copies)
+            survivors = [disk for disk in beside_copies if disk in plan.kept]
+            if survivors or len({copy.backup for copy in plan.copies.values()}) > 1:
+                complete = self._most_complete(inspector)
+                lines.append(messages.ask_for_copies(self._words, plan.copies, survivors, complete))
         facts.require_usable(plan.kept.items())
         gaps = [*messages.search_gaps(facts.survey.search)]
         if lines:
@@ -219,9 +212,10 @@ class Planner:
         return plan
 
     def _undecided(self, lines: Sequence[str], disks: Collection[str]) -> ExpectedError:
+        error = Undecided("Nothing was restored, because a decision is needed.", *lines)
         if any(self._choices.use.get(disk) is Use.IMAGE for disk in disks):
-            return Undecided(*lines).of_kind(ErrorKind.NOT_FOUND)
-        return Undecided(*lines)
+            return error.of_kind(ErrorKind.NOT_FOUND)
+        return error
 
     def _add_disks(
         self,

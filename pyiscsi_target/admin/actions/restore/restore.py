@@ -1,72 +1,70 @@
-"""The action that restores a single disk from a backup."""
+"""The `backups restore` action, which restores disks of this server from one backup."""
 
-import logging
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
 from ....backup.catalog import first_good
-from ....backup.destination import (
-    Backup,
-    Image,
-    backups_in,
-    is_backup,
-    local_directory,
-)
-from ....backup.restore.selection import copies_of, warn_of_skipped
+from ....backup.destination import Backup, Image, is_backup, local_directory
+from ....backup.restore.salvage import Content, Inspector
+from ....backup.restore.selection import warn_of_skipped
+from ....backup.verification import problems_of
 from ....config.model import Config
-from ....disks.identity.document import IdentityRecord, load_records
-from ....state.store import StateReader
-from ....storage.base import StorageError
-from ....util.errors import UsageError
+from ....util.errors import ExpectedError, UsageError
 from ...control import Json
-from ...jobs.backup_report import current_seeds, is_removed
-from ..action import Action, Button, Disk, FormField, Text
-from ..backups.backups import Folder, existing_backups
+from ...control.requests import describe_disks
+from ...jobs.backup_report import current_seeds
+from ..action import Action, Button, FormField, Text
+from ..backups.backups import Folder
+from ..backups.damage import report_new_damage
 from ..backups.web_backups import is_permitted, require_permitted_backup
-from ..configs import listed, require_disk
+from ..configs import require_disk
 from ..context import ActionContext, Outcome
 from ..disks.new_disk import fresh_name
-from ..locks import Lock, disk_lock
+from ..disks.snapshots import Disks
+from ..locks import POINT_IN_TIME, Lock, disk_lock
+from ..together import Alone, repeated, split_refusal
 from .identity_match import IdentityMatch
-from .other_copies import where_else
 from .recovery import source_lock
-from .restore_existing import restore_existing
+from .restore_existing import check_existing, plan_existing, preview_existing
 from .restore_new_disk import restore_copy, restore_deleted
-from .restore_writing import RestoredDisk
+from .restore_sources import Source, Sources, folder_named
+from .restore_writing import RestoredDisk, marked, write
 
 
 class RestoreDisk(Action):
-    """Replace the content of DISK with its newest intact copy in FOLDER.
+    """Replace the content of each DISK with its copy in one backup.
 
-    FOLDER is a destination or a single backup. Copies are found by the disk's WWN, so it may have
-    been renamed. The server may be running: DISK is not ready while it is restored, and its hosts
-    then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
-    and snapshots. If its image or a parent is missing, a standalone image is written. If the state
-    directory was lost too, the disk also gets back the serial number and WWN of the backup. A
-    warning reports another destination that has a newer copy, or that is absent and may have one.
+    FOLDER is a backup, its name, or a destination, whose newest backup with any of the disks is
+    used. Every copy is verified first. If one is missing or damaged, nothing is changed, and the
+    error has the command for an intact backup. The writable disks that an initiator sees on one
+    target must be restored together, unless you use --alone.
+
+    Copies are found by the disk's WWN, so it may have been renamed. The server may be running: a
+    disk is not ready while it is restored, and its hosts then receive a unit attention. It keeps
+    its serial number, WWN, reservations, image format and snapshots. If its image or a parent is
+    missing, a standalone image is written. If the state directory was lost too, the disk also gets
+    back the serial number and WWN of the backup. A warning reports another destination that has a
+    newer copy, or that is absent and may have one.
 
     If DISK has been deleted, it is added again with its format, settings, serial number and WWN,
     but without reservations. It is mapped to its old target if that still exists.
     """
 
     command = "backups restore"
-    summary = "Restore one disk, a deleted disk or a copy from a backup."
+    summary = "Restore disks, deleted disks or copies from a backup."
     button = Button(
-        "permitted backup",
-        "Restore",
-        'Restore disk "{disk}" from a backup',
-        "Restore",
-        destructive=True,
+        "permitted backup", "Restore", "Restore from a backup", "Restore", destructive=True
     )
     cancellable = True
 
     action: Literal["restore-disk"] = "restore-disk"
     folder: Folder
-    disk: Annotated[Disk, FormField("Disk", choices="disks of backup")]
+    disks: Annotated[Disks, FormField("Disks", choices="disks of backup")]
+    alone: Alone = False
     as_copy: Annotated[
         bool,
         Field(
@@ -94,118 +92,199 @@ class RestoreDisk(Action):
     ] = False
     damaged: Annotated[
         bool,
-        Field(description="If there is no intact copy, restore the newest damaged one."),
+        Field(description="Restore what remains of a damaged copy."),
         FormField("If the copy is damaged", choices="if damaged"),
     ] = False
 
     def for_web_ui(self, context: ActionContext) -> Self:
         """Check that the web UI may use the folder, and replace a destination with one backup.
 
-        That keeps the restore from falling back on an older copy than the one that was previewed.
+        That keeps the restore from using another backup than the one that was previewed.
         """
-        config, folder = context.load(), Path(self.folder)
+        config = context.load()
+        named = folder = folder_named(config, self.folder) or Path(self.folder)
         if is_permitted(config, folder):
-            images = self._copies(config, existing_backups(local_directory(self.folder)))
-            image = first_good(images) or images[0]
-            if self._overwrites_with_earlier_disk(config, image):
-                match = self._existing(context, config).match(image)
-                match.require_accepted(current_seeds(config)[self.disk])
-            folder = image.backup.path
+            sources = self._sources(context, config)
+            if self.as_copy:
+                copies = sources.copies[self.disks[0]]
+                folder = (first_good(copies) or copies[0]).backup.path
+            else:
+                folder = self._choose_backup(context, sources).path
+                for source in sources.in_backup(sources.newest):
+                    if self._overwrites_with_earlier_disk(config, source.name, source.copy):
+                        match = self._existing(context, config, source).match(source.copy)
+                        match.require_accepted(current_seeds(config)[source.name])
         require_permitted_backup(config, folder, self.command)
         changes: Json = {"folder": str(folder)}
-        if self.force and folder == Path(self.folder):
-            chosen = Backup.load(folder).images.get(self.disk)
-            if chosen is not None and self._overwrites_with_earlier_disk(config, chosen):
-                # The web UI's "Continue anyway" sets `force`, but only means that connected hosts
-                # are acceptable. `force` would also keep the disk from regaining its former WWN.
-                changes |= {"force": False, "connected": True}
+        if self.force and folder == named:
+            for disk, image in Backup.load(folder).images.items():
+                if disk in self.disks and self._overwrites_with_earlier_disk(config, disk, image):
+                    # The web UI's "Continue anyway" sets `force`, but only means that connected
+                    # hosts are acceptable. `force` would also keep the disk from regaining its WWN.
+                    changes |= {"force": False, "connected": True}
         return self.model_copy(update=changes)
 
-    def _overwrites_with_earlier_disk(self, config: Config, image: Image) -> bool:
-        if self.as_copy or self.name or self.disk not in config.disks:
+    def _overwrites_with_earlier_disk(self, config: Config, disk: str, image: Image) -> bool:
+        if self.as_copy or self.name or disk not in config.disks:
             return False
-        return IdentityMatch(config, self.disk, image).is_of_earlier_disk
+        return IdentityMatch(config, disk, image).is_of_earlier_disk
 
-    def _copies(self, config: Config, backups: list[Backup]) -> list[Image]:
-        # --name restores a deleted disk, so prefer its copies to those of a disk that took its
-        # name.
-        if self.name and not self.as_copy:
-            current = current_seeds(config)
-            if deleted := [
-                copy for copy in copies_of(self.disk, None, backups) if is_removed(copy, current)
-            ]:
-                return deleted
-        record = load_records(StateReader(config.server.state_dir)).get(self.disk, IdentityRecord())
-        if not (images := copies_of(self.disk, record.seed or None, backups)):
-            message = f'{local_directory(self.folder)}: contains no copy of disk "{self.disk}"'
-            if known := sorted({name for backup in backups for name in backup.images}):
-                raise UsageError(f"{message}, only of: {listed(known)}")
-            if why := next(filter(None, (backup.error for backup in backups)), None):
-                raise UsageError(f"{message} that can be read: {why}")
-            raise UsageError(f"{message}, or of any other disk")
-        if images[0].seed != record.seed:
-            return images
-        # The disk has its own copies. Never fall back on a namesake, even if they are all damaged.
-        return [
-            image
-            for image in images
-            if image.seed is None or record.had_seed(image.seed, image.manifest.time_s)
-        ]
+    def _folder(self, config: Config) -> Path:
+        return folder_named(config, self.folder) or local_directory(self.folder)
 
-    def _changed_disk(self, config: Config) -> str:
-        default = fresh_name(f"{self.disk}-copy", config.disks) if self.as_copy else self.disk
+    def _sources(self, context: ActionContext, config: Config) -> Sources:
+        new_name = None if self.as_copy else self.name
+        return Sources(context, config, self._folder(config), self.disks, new_name)
+
+    def _changed_disk(self, config: Config, disk: str) -> str:
+        default = fresh_name(f"{disk}-copy", config.disks) if self.as_copy else disk
         return self.name or default
 
     def locks(self, config: Config) -> list[Lock]:
-        return [disk_lock(config, self._changed_disk(config)), source_lock(self.folder)]
+        locks = [disk_lock(config, self._changed_disk(config, disk)) for disk in self.disks]
+        if len(self.disks) > 1 and not self.as_copy:
+            locks.append(POINT_IN_TIME)  # a backup between two disks would save a mixture
+        return [*locks, source_lock(str(self._folder(config)))]
 
     def written_disks(self) -> Sequence[str]:
-        if self.as_copy or self.name:
-            return ()
-        return [self.disk]
+        return () if self.as_copy or self.name else self.disks
 
     def run(self, context: ActionContext) -> Outcome:
-        config, folder = context.load(), local_directory(self.folder)
-        try:
-            backups = existing_backups(folder)
-            images = self._copies(config, backups)
-        except UsageError as error:
-            raise UsageError(f"{error}{where_else(context, config, folder, self.disk)}") from error
-        if context.from_web_ui:
-            # `for_web_ui` has replaced the destination with one of its backups.
-            with suppress(StorageError):
-                backups = backups_in(folder.parent)
-        warn_of_skipped(backups, images[0].backup, context.inform)
-        if context.dry_run:
-            for image in images:
-                image.backup.verification.stores = "nothing"
+        if self.name and len(self.disks) > 1:
+            reason = "can be used with only one disk"
+            raise UsageError(f"--name {reason}").about("name", reason)
+        config = context.load()
+        sources = self._sources(context, config)
         if self.as_copy:
-            return restore_copy(context, images, self._changed_disk(config), damaged=self.damaged)
-        if self.name is None and self.disk in config.disks:
-            return restore_existing(self._existing(context, config), images, damaged=self.damaged)
-        if self.name is None and (name := _name_now(images[0], current_seeds(config))):
-            return self._restore_renamed(context, config, images, name)
-        return restore_deleted(context, images, self._changed_disk(config), damaged=self.damaged)
+            return self._restore_copies(context, sources)
+        renamed = sources.in_backup(sources.newest)
+        locks = {disk_lock(config, source.name).offset: source.name for source in renamed}
+        for lock in self.locks(config):
+            locks.pop(lock.offset, None)
+        with context.holding(config, [disk_lock(config, name) for name in locks.values()]):
+            if locks:  # a disk may have been renamed or removed while we waited for its lock
+                for name in locks.values():
+                    require_disk(context.load(), context.file, name)
+                sources = self._sources(context, context.load())
+            return self._restore(context, sources)
 
-    def _restore_renamed(
-        self, context: ActionContext, config: Config, images: list[Image], name: str
-    ) -> Outcome:
-        context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
-        is_locked = name.casefold() == self.disk.casefold()
-        with context.holding(config, [] if is_locked else [disk_lock(config, name)]):
-            config, renamed = context.load(), self.model_copy(update={"disk": name})
-            # The disk may have been renamed or removed while we waited for its lock.
-            require_disk(config, context.file, name)
-            copies = renamed._copies(config, [image.backup for image in images])
-            return restore_existing(
-                renamed._existing(context, config), copies, damaged=self.damaged
-            )
+    def _restore_copies(self, context: ActionContext, sources: Sources) -> Outcome:
+        outcomes = []
+        for disk, copies in sources.copies_from_one_backup().items():
+            warn_of_skipped(sources.unreadable, copies[0].backup, context.inform)
+            name = self._changed_disk(context.load(), disk)
+            outcomes.append(restore_copy(context, copies, name, damaged=self.damaged))
+        return _combined(outcomes)
 
-    def _existing(self, context: ActionContext, config: Config) -> RestoredDisk:
-        is_specified = is_backup(local_directory(self.folder))
-        return RestoredDisk(context, config, self.disk, self.force, self.connected, is_specified)
+    def _restore(self, context: ActionContext, sources: Sources) -> Outcome:
+        """Check and verify everything, and only then write the disks."""
+        config = sources.config
+        backup = self._choose_backup(context, sources)
+        chosen = sources.in_backup(backup)
+        self._require_whole_group(context, sources, backup)
+        sources.explain(backup)
+        existing = [source for source in chosen if source.is_existing]
+        deleted = [source for source in chosen if not source.is_existing]
+
+        # Fail before reading for hours.
+        checked = [check_existing(self._existing(context, config, s), s.copy) for s in existing]
+        rehearsal = replace(context, dry_run=True, inform=lambda level, text: None)
+        for source in deleted:
+            restore_deleted(rehearsal, Content(source.copy), source.name)
+        contents = self._verify(context, sources, backup)
+        plans = [plan_existing(disk, contents[disk.restored.name]) for disk in checked]
+        if context.dry_run:
+            if plans and context.from_web_ui:
+                context.explain(
+                    "The backup will be verified first. If you cancel after that, the disks stay"
+                    " offline until you restore them again."
+                )
+            outcomes = [preview_existing(plan) for plan in plans]
+            outcomes += [restore_deleted(context, contents[s.name], s.name) for s in deleted]
+            return _combined(outcomes)
+
+        again = self.model_dump(include={"alone", "damaged"}, exclude_defaults=True)
+        again = {"folder": str(backup.path), "disk": [source.name for source in chosen], **again}
+        with marked(context, plans, again):
+            outcomes = [write(plan) for plan in plans]
+            # Add deleted disks last, because no marker can keep them offline.
+            outcomes += [restore_deleted(context, contents[s.name], s.name) for s in deleted]
+        return _combined(outcomes)
+
+    def _choose_backup(self, context: ActionContext, sources: Sources) -> Backup:
+        """Return the newest backup that has any of the disks. Raises ExpectedError if it is unfit.
+
+        An older backup is never used instead, because the user has not chosen its point in time.
+        """
+        backup = sources.newest
+        if why := sources.why_unfit(backup):
+            raise self._unfit(context, sources, why, Inspector(context.inform, lambda *_: None))
+        return backup
+
+    def _require_whole_group(
+        self, context: ActionContext, sources: Sources, backup: Backup
+    ) -> None:
+        others = sources.companions(backup)
+        if self.alone or not others:
+            return
+        obstacle = None
+        if lacking := sources.lacking_in(backup, others):
+            obstacle = f"{backup.path} has no intact copy of {describe_disks(lacking)}."
+        elif self.name:
+            obstacle = "A disk that gets a new name cannot be restored together with others."
+        # Name the backup, because the newest one with any disk of the group may be another.
+        action = self.model_copy(update={"folder": str(backup.path)})
+        raise split_refusal(action, context, self.disks, others, obstacle)
+
+    def _verify(
+        self, context: ActionContext, sources: Sources, backup: Backup
+    ) -> dict[str, Content]:
+        """Return the content of each disk, by its name. Raises ExpectedError if one is damaged."""
+        chosen = sources.in_backup(backup)
+        with context.progress("verifying") as progress:
+            inspector = Inspector(context.inform, progress)
+            if context.dry_run and context.from_web_ui:  # the preview cannot wait for the reading
+                contents = {source.name: Content(source.copy) for source in chosen}
+                problems = [text for source in chosen for text in problems_of(source.copy)]
+            else:
+                contents = {source.name: inspector.read(source.copy) for source in chosen}
+                problems = [text for content in contents.values() for text in content.problems]
+                report_new_damage(context, [source.copy for source in chosen], progress)
+            is_lost = any(content.is_lost for content in contents.values())
+            if is_lost or (problems and not self.damaged):
+                why = f"in {backup.path}, {'; '.join(problems)}"
+                if not is_lost:
+                    switch = context.wording(cli="--damaged", web='"Restore what remains"')
+                    why += f". To restore that backup anyway, use {switch}"
+                else:
+                    why += ". None of that disk's data is left"
+                raise self._unfit(context, sources, why, inspector)
+        return contents
+
+    def _unfit(
+        self, context: ActionContext, sources: Sources, why: str, inspector: Inspector
+    ) -> ExpectedError:
+        """Return the error for a backup that cannot be used, with the command for one that can."""
+        message = f"nothing was restored: {why}."
+        disks = describe_disks(self.disks)
+        backup = sources.newest_intact(inspector)
+        if backup is None:
+            return ExpectedError(f"{message} No other backup there has {disks} intact")
+        remedy = repeated(self, context, f"Restore {backup.path.name}", folder=str(backup.path))
+        message += f" To restore the newest backup that has {disks} intact, run: {remedy}"
+        return ExpectedError(message).with_remedy(remedy)
+
+    def _existing(self, context: ActionContext, config: Config, source: Source) -> RestoredDisk:
+        is_specified = is_backup(self._folder(config))
+        return RestoredDisk(context, config, source.name, self.force, self.connected, is_specified)
 
 
-def _name_now(image: Image, seeds: Mapping[str, str | None]) -> str | None:
-    """Return the current name of the disk that a backup image was made of, if it is configured."""
-    return next((name for name, seed in seeds.items() if seed and seed == image.seed), None)
+def _combined(outcomes: Sequence[Outcome]) -> Outcome:
+    """Return the outcome for all disks. The facts about a single disk are those of the first."""
+    return replace(
+        outcomes[0],
+        lines=tuple(line for outcome in outcomes for line in outcome.lines),
+        errors=tuple(error for outcome in outcomes for error in outcome.errors),
+        changes=tuple(change for outcome in outcomes for change in outcome.changes),
+        harmful=tuple(reason for outcome in outcomes for reason in outcome.harmful),
+    ).with_result(disks=[outcome.result["disk"] for outcome in outcomes])

@@ -7,11 +7,10 @@ import logging
 import os
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
-from ....backup.destination import (
-    Image,
-)
-from ....backup.restore.salvage import Content, Inspector
+from ....backup.destination import Image
+from ....backup.restore.salvage import Content
 from ....backup.verification import problems_of
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
@@ -21,55 +20,60 @@ from ....state.store import StateReader, require_state_dir
 from ....storage.dirty_bitmap import BLOCK_BYTES
 from ....storage.formats import ImageFormat
 from ....storage.schemes import image_path
-from ....util.errors import ExpectedError, UsageError
+from ....util.errors import UsageError
 from ....util.remedy import Remedy
+from ....util.times import time_in_message
 from ...control import ControlError, NotRunning, ask
 from ...control.responses import RestoreDiskResponse
 from ...jobs.backup_report import current_seeds
 from ..context import Outcome, change
 from .identity_match import LOST_STATE, Adoption
-from .other_copies import other_copies, warn_of_related_disks
+from .other_copies import other_copies
 from .recovery_sources import newer_data
-from .restore_writing import RestoredDisk, RestorePlan, Way, send_copy, write
+from .restore_writing import RestoredDisk, RestorePlan, Way, send_copy
 from .standalone_image import require_room
 
 
-def restore_existing(disk: RestoredDisk, copies: list[Image], *, damaged: bool) -> Outcome:
-    """Overwrite a disk with the first of `copies` that is intact, or preview that in a dry run."""
-    context, newest = disk.context, copies[0]
+class CheckedDisk(NamedTuple):
+    """A disk that can be restored, as far as is known before its copy is read."""
+
+    restored: RestoredDisk
+    way: Way
+    seed: str | None
+    state: RestoreDiskResponse
+
+
+def check_existing(disk: RestoredDisk, copy: Image) -> CheckedDisk:
+    """Raise ExpectedError if a disk cannot be restored from a copy, without reading that."""
+    context = disk.context
     # Read the seed first, because opening the disk may generate one.
     seed = current_seeds(disk.config)[disk.name]
-    way = _choose_way(disk, newest)
-    unread = disk.plan(way, newest)
-    if unread.adoption is Adoption.NEVER_SERVED:
+    way = _choose_way(disk, copy)
+    if disk.adoption(way, copy) is Adoption.NEVER_SERVED:
         require_state_dir(disk.config.server.state_dir, base_dir_of(context.file))
-        seed = newest.seed  # any older copy that is used instead must have the same seed
-    if context.dry_run and context.from_web_ui:
-        return _preview_unread(disk, unread, seed)
-    disk.match(newest).require_accepted(seed)  # fail before reading for hours
-    # This early check is silent, because the check after the verification repeats its warnings.
+        seed = copy.seed
+    if not (context.dry_run and context.from_web_ui):  # that preview offers "Continue anyway"
+        disk.match(copy).require_accepted(seed)
+    # This check is silent, because the check after the verification repeats its warnings.
     quiet = replace(context, inform=lambda level, text: None)
-    early_state = _check(replace(disk, context=quiet), way, newest)
+    return CheckedDisk(disk, way, seed, _check(replace(disk, context=quiet), way, copy))
 
-    content = _choose(disk, copies, damaged=damaged)
-    copy = content.image
-    disk.match(copy).require_accepted(seed)
-    plan = disk.plan(way, copy)
-    _explain_identity(disk, plan, seed)
-    _explain(disk, plan, early_state)
-    if way is Way.OVERWRITE:
+
+def plan_existing(checked: CheckedDisk, content: Content) -> RestorePlan:
+    """Plan the restore of a disk from its copy's `content`, and explain its side effects."""
+    disk, way, seed, early_state = checked
+    context, copy = disk.context, content.image
+    is_read = not (context.dry_run and context.from_web_ui)
+    if content.salvage_warning:
+        context.inform(logging.WARNING, content.salvage_warning)
+    if is_read and way is Way.OVERWRITE:
         _require_space(disk, content, early_state)
-
     state = _check(disk, way, copy)  # an initiator may have connected meanwhile
-    if context.dry_run:
-        outcome = _preview(disk, plan, state)
-    else:
-        write(disk, plan, content, state)
-        outcome = Outcome((f'Restored disk "{disk.name}" from {copy.backup.path}.',))
-    errors = tuple(f"{copy.backup.path}: {problem}" for problem in content.problems)
-    return replace(outcome, errors=errors).with_result(
-        disk=disk.name, backup=str(copy.backup.path), size_bytes=copy.entry.size_bytes
-    )
+    plan = RestorePlan(disk, way, content, disk.adoption(way, copy), state, seed)
+    if is_read:
+        _explain_identity(plan)
+    _explain(plan)
+    return plan
 
 
 def _choose_way(disk: RestoredDisk, copy: Image) -> Way:
@@ -101,6 +105,7 @@ def _check(disk: RestoredDisk, way: Way, copy: Image) -> RestoreDiskResponse:
 
 
 def _check_new_image(disk: RestoredDisk, copy: Image) -> RestoreDiskResponse:
+    _require_no_open_files(disk)
     require_room(disk.context, disk.config, disk.name, copy, disk.file)
     state_dir = disk.config.server.state_dir
     state = RestoreDiskResponse(users=[], harmful=None, size_bytes=0, is_open=False)
@@ -110,6 +115,20 @@ def _check_new_image(disk: RestoredDisk, copy: Image) -> RestoreDiskResponse:
     record = load_records(StateReader(state_dir)).get(disk.name, IdentityRecord())
     state.size_bytes = max(state.size_bytes, record.size_bytes or 0)
     return state
+
+
+def _require_no_open_files(disk: RestoredDisk) -> None:
+    """Raise ControlError if the server can still rescue lost files, which a restore would close."""
+    with suppress(NotRunning):
+        if ask(disk.config.server.state_dir, "can_rescue", disk=disk.name)["can_rescue"]:
+            remedy = Remedy(
+                "Rescue the disk", "rescue", {"disk": disk.name}, str(disk.context.file)
+            )
+            raise ControlError(
+                "nothing was restored, because the server still has the lost files of disk"
+                f' "{disk.name}" open, with the only copy of its newest data; to put them back,'
+                f" shut down the initiators and run: {remedy}"
+            ).with_remedy(remedy)
 
 
 def _require_space(disk: RestoredDisk, chosen: Content, state: RestoreDiskResponse) -> None:
@@ -127,36 +146,13 @@ def _require_space(disk: RestoredDisk, chosen: Content, state: RestoreDiskRespon
             send_copy(incoming, chosen, progress)
 
 
-def _choose(disk: RestoredDisk, images: list[Image], *, damaged: bool) -> Content:
-    """Return the first intact copy. With `damaged`, fall back on the first that has any data."""
-    context = disk.context
-    with context.progress("verifying") as progress:
-        inspector = Inspector(context.inform, progress)
-        for image in images:
-            problems = inspector.known_problems(image) or inspector.read(image).problems
-            for problem in problems:
-                context.inform(logging.WARNING, f"{image.backup.path}: {problem}")
-            if not problems:
-                content = inspector.read(image)
-                if content.salvage_warning:
-                    context.inform(logging.WARNING, content.salvage_warning)
-                return content
-        if not damaged:
-            raise ExpectedError(
-                f'no copy of disk "{disk.name}" is intact; use --damaged to restore one anyway'
-            )
-        for image in images:
-            if not (content := inspector.read(image)).is_lost:
-                return content
-    raise ExpectedError(f'no copy of disk "{disk.name}" has any intact data')
-
-
 # Previews and warnings
 
 
-def _explain_identity(disk: RestoredDisk, plan: RestorePlan, seed: str | None) -> None:
-    inform, copy = disk.context.inform, plan.copy
-    if foreign := disk.match(copy).why_foreign(seed):
+def _explain_identity(plan: RestorePlan) -> None:
+    disk, copy = plan.disk, plan.copy
+    inform = disk.context.inform
+    if foreign := disk.match(copy).why_foreign(plan.seed):
         inform(logging.WARNING, f"{foreign}; it is used because of --force")
         if plan.adoption is None:
             inform(logging.WARNING, f"The disk keeps its current WWN. {LOST_STATE}.")
@@ -164,13 +160,12 @@ def _explain_identity(disk: RestoredDisk, plan: RestorePlan, seed: str | None) -
         inform(logging.INFO, f'In {copy.backup.path}, the disk is named "{copy.disk}".')
 
 
-def _explain(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) -> None:
+def _explain(plan: RestorePlan) -> None:
     """Tell the user about a restore's side effects, and about data that may be newer."""
+    disk = plan.disk
     context = disk.context
     for text in other_copies(context, disk.config, plan.copy):
         context.inform(logging.WARNING, text)
-    targets = [name for name, target in disk.config.targets.items() if disk.name in target.disks]
-    warn_of_related_disks(context, disk.config, disk.name, targets, plan.copy)
     if plan.adoption is not None:
         context.explain(
             f'Disk "{disk.name}" {plan.adoption.value}, so it will get'
@@ -191,48 +186,39 @@ def _explain(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) 
     if plan.way is Way.REPLACE:
         text = f'Disk "{disk.name}" has lost a parent, so a standalone image replaces {disk.file}.'
         context.inform(logging.WARNING, text)
-    if state.is_open:
-        missing = "parent" if plan.way is Way.REPLACE else "image"
-        context.inform(
-            logging.WARNING,
-            f'The server still has the missing {missing} of disk "{disk.name}" open, with its'
-            " newest data. To keep that data, follow the disk's alert instead of restoring.",
-        )
     for text in newer_data(context, disk.config, disk.name, plan.copy):
         context.inform(logging.WARNING, text)
 
 
-def _preview(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) -> Outcome:
+def preview_existing(plan: RestorePlan) -> Outcome:
+    """Return the preview of a restore."""
+    disk, state = plan.disk, plan.before
     old_bytes, new_bytes = state.size_bytes, plan.copy.entry.size_bytes
-    details: list[Detail] = [Predicate(f"will be restored from {plan.copy.backup.path}")]
+    details: list[Detail] = [
+        Predicate(f"will be restored from {plan.copy.backup.path}"),
+        f"all data written since {time_in_message(plan.copy.manifest.time_s)} will be lost",
+    ]
     if old_bytes not in (0, new_bytes):
         details.append(Difference("size", format_size(old_bytes), format_size(new_bytes)))
     sessions = [f"{user} must discard its cached data and rescan the disk" for user in state.users]
-    return Outcome(
-        changes=(change("changed", f'disk "{disk.name}"', details, sessions),),
-        harmful=(state.harmful,) if state.harmful else (),
-    )
+    harmful = [state.harmful] if state.harmful else []
+    if disk.context.from_web_ui:
+        harmful += _explain_unread(plan)
+    changes = (change("changed", f'disk "{disk.name}"', details, sessions),)
+    return replace(plan.outcome(), changes=changes, harmful=tuple(harmful))
 
 
-def _preview_unread(disk: RestoredDisk, plan: RestorePlan, seed: str | None) -> Outcome:
-    """Preview a restore without verifying the copy, because the web UI cannot wait for that."""
-    state = _check(disk, plan.way, plan.copy)
-    outcome = _preview(disk, plan, state)
-    disk.context.explain(
-        f'The copy will be verified first. Then all data on disk "{disk.name}" will be'
-        " overwritten. If you cancel during that step, the disk stays offline until you restore"
-        " it again."
-    )
+def _explain_unread(plan: RestorePlan) -> list[str]:
+    """Explain a copy that the web UI has not verified, and return why it needs `force`."""
+    disk = plan.disk
     for problem in problems_of(plan.copy):
         disk.context.explain(f"In this backup, {problem}")
-    _explain(disk, plan, state)
     match = disk.match(plan.copy)
-    if foreign := match.why_foreign(seed):
+    if foreign := match.why_foreign(plan.seed):
         if match.may_be_of_later_disk:
             # The copy may be of a blank disk, so reject it instead of offering "Continue anyway".
-            match.require_accepted(seed)
+            match.require_accepted(plan.seed)
         if not disk.force:
-            reason = f"{foreign}. {LOST_STATE}. To keep both disks, go back and enter a new name"
-            return replace(outcome, harmful=(*outcome.harmful, reason))
+            return [f"{foreign}. {LOST_STATE}. To keep both disks, go back and enter a new name"]
         disk.context.explain(foreign)
-    return outcome
+    return []

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from ....backup.destination import Image
-from ....backup.restore.salvage import Inspector
+from ....backup.restore.salvage import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
 from ....config.editing.edit_jobs import set_job_disks
@@ -23,7 +23,7 @@ from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
 from ..disks.mappings import add_mapping, describe_mapping, explain_rescan
 from ..disks.new_disk import directories_for_new_images, require_unused_name, warn_of_former_disk
-from .other_copies import other_copies, warn_of_related_disks
+from .other_copies import other_copies
 from .recovery import Recovery
 from .recovery_additions import Additions
 from .recovery_plan import Plan, choose_copy, old_directory
@@ -34,25 +34,26 @@ def restore_copy(
     context: ActionContext, images: Sequence[Image], name: str, *, damaged: bool
 ) -> Outcome:
     """Add a disk with a new identity from the first intact one of `images`."""
-    return _restore(context, images, partial(_add_copy, name=name), damaged).with_result(disk=name)
+    copies = [image for image in images if image.seed == images[0].seed]
+    recovery = _recovery(context, copies, partial(_add_copy, name=name), damaged)
+    return recovery.run(copy.backup for copy in copies).with_result(disk=name)
 
 
-def restore_deleted(
-    context: ActionContext, images: Sequence[Image], name: str, *, damaged: bool
-) -> Outcome:
-    """Add a deleted disk with its identity and its LUNs from the first intact one of `images`."""
-    outcome = _restore(context, images, partial(_add_original, name=name), damaged)
+def restore_deleted(context: ActionContext, content: Content, name: str) -> Outcome:
+    """Add a deleted disk with its identity and its LUNs. The caller has accepted its `content`."""
+    add = partial(_add_original, name=name)
+    recovery = _recovery(context, [content.image], add, damaged=True)
+    outcome = recovery.run_verified(content)
     explain_rescan(outcome, context)
     return outcome.with_result(disk=name)
 
 
-def _restore(
+def _recovery(
     context: ActionContext,
-    images: Sequence[Image],
+    copies: Sequence[Image],
     add: Callable[[Additions], Outcome],
     damaged: bool,
-) -> Outcome:
-    copies = [image for image in images if image.seed == images[0].seed]
+) -> Recovery:
     config = context.load()
     permitted = directories_for_new_images(config, context.file)
 
@@ -72,7 +73,7 @@ def _restore(
             problems=choice.problems,
         )
 
-    return Recovery(context, plan, add).run(copy.backup for copy in copies)
+    return Recovery(context, plan, add)
 
 
 def _image(new: Additions, name: str) -> Image:
@@ -149,7 +150,6 @@ def _add_original(new: Additions, name: str) -> Outcome:
             text = f"It is not added to the LUN maps of individual initiators of target {target}."
             context.inform(logging.WARNING, text)
     _rejoin_jobs(new, image, name)
-    warn_of_related_disks(context, config, name, mappings, image)
     context.explain("The disk will have its old serial number and WWN, but no reservations.")
     where = f"and mapped it {' and '.join(mappings.values())}" if mappings else "without a target"
     line = f'Restored disk "{name}" from {image.backup.path} to {path}, {where}.'

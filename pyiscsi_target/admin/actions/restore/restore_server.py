@@ -79,10 +79,10 @@ class RestoreServer(Action):
     copies: Annotated[
         Literal["newest", "same-time"] | None,
         Field(
-            description="If the newest copies of the disks are in different backups: use those, or"
+            description="If the newest data of the disks is from different times: use that, or"
             " restore all disks from the newest complete backup."
         ),
-        FormField("If the newest copies are in different backups", choices="recovery copies"),
+        FormField("If the disks are from different times", choices="recovery copies"),
     ] = None
     use: Annotated[
         tuple[Text, ...],
@@ -101,7 +101,9 @@ class RestoreServer(Action):
         FormField("Directory", choices="recovery directories"),
     ] = ()
     damaged: Annotated[
-        bool, Field(description="If a disk has no intact copy, restore a damaged one.")
+        bool,
+        Field(description="If a disk has no intact copy, restore a damaged one."),
+        FormField("If a disk has no intact copy", choices="recovery damage"),
     ] = False
 
     def for_web_ui(self, context: ActionContext) -> Self:
@@ -186,13 +188,6 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
     names = _names(new, state)
     sources = dict(_add_disks(new, names, state))
     left_out = _add_targets(new, names)
-    if plan.kept and plan.copies:
-        context.inform(
-            logging.WARNING,
-            "The images that have survived are newer than the restored copies. If a database spans"
-            " both, restore all of its disks from one point in time instead"
-            + context.wording(cli=" (--copies same-time).", web="."),
-        )
     if left_out:
         text = f"These settings of the old server are left out: {', '.join(sorted(left_out))}"
         context.inform(logging.WARNING, text)

@@ -9,9 +9,11 @@ temporary files. All functions block, and raise ExpectedError.
 import asyncio
 import logging
 import os
-from contextlib import AbstractContextManager, ExitStack, aclosing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from secrets import token_hex
 
@@ -23,7 +25,7 @@ from ....backup.restore.saved_config import SavedConfig
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....disks.identity.detached import announce_new_image
-from ....disks.restore_marker import delete_marker
+from ....disks.restore_marker import delete_marker, has_marker, note_written, running_command
 from ....state.store import StateError
 from ....storage.file.new_file import TEMPORARY_PREFIX
 from ....storage.schemes import image_path
@@ -31,13 +33,15 @@ from ....util.errors import ExpectedError
 from ....util.files import discard
 from ....util.permissions import make_directories_for
 from ....util.progress import Progress
+from ....util.remedy import Remedy
 from ...control import ControlError, Incoming, Json, answer_in, ask
 from ...control.applied_config import running_config
+from ...control.requests import describe_disks
 from ...control.responses import RestoreDiskResponse
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
 from ..applying import reload_server
-from ..context import ActionContext
+from ..context import ActionContext, Outcome
 from ..disks.resize import sizes_in_config
 from .identity_match import Adoption, IdentityMatch
 from .recovery import recreate_state_dir, warn_of_space_limits
@@ -48,15 +52,6 @@ class Way(Enum):
     OVERWRITE = auto()  # the disk opens, so the server writes into it
     RECREATE = auto()  # its image is missing, so the command creates one
     REPLACE = auto()  # it has lost a parent, so the server swaps in a standalone image
-
-
-@dataclass(frozen=True, slots=True)
-class RestorePlan:
-    """What a restore will do. The preview prints it, and `write` carries it out."""
-
-    way: Way
-    copy: Image
-    adoption: Adoption | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +77,8 @@ class RestoredDisk:
             self.config, self.name, copy, force=self.force, is_specified=self.is_specified
         )
 
-    def plan(self, way: Way, copy: Image) -> RestorePlan:
-        adoption = self.match(copy).adoption(is_new_image=way is not Way.OVERWRITE)
-        return RestorePlan(way, copy, adoption)
+    def adoption(self, way: Way, copy: Image) -> Adoption | None:
+        return self.match(copy).adoption(is_new_image=way is not Way.OVERWRITE)
 
     def request(self, copy: Image, **options: object) -> Json:
         """Return the arguments of a `restore_disk` request."""
@@ -119,69 +113,116 @@ class RestoredDisk:
         return os.path.realpath(served.path) != os.path.realpath(self.config.disks[self.name].path)
 
 
-def write(
-    disk: RestoredDisk, plan: RestorePlan, content: Content, before: RestoreDiskResponse
-) -> None:
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """What the restore of one disk will do. The preview prints it, and `write` carries it out."""
+
+    disk: RestoredDisk
+    way: Way
+    content: Content
+    adoption: Adoption | None
+    before: RestoreDiskResponse
+    seed: str | None  # the disk's identity, with which that of the copy is compared
+
+    @property
+    def copy(self) -> Image:
+        return self.content.image
+
+    def outcome(self) -> Outcome:
+        """Return the errors and the facts, which the preview and the result share."""
+        backup, size_bytes = self.copy.backup.path, self.copy.entry.size_bytes
+        errors = tuple(f"{backup}: {problem}" for problem in self.content.problems)
+        facts = {"disk": self.disk.name, "backup": str(backup), "size_bytes": size_bytes}
+        return Outcome(errors=errors, result=facts)
+
+
+@contextmanager
+def marked(context: ActionContext, plans: Sequence[RestorePlan], again: Json) -> Iterator[None]:
+    """Mark the disks during the block, so that all stay offline if only some are restored.
+
+    `again` has the arguments that repeat the restore. See `disks.restore_marker`.
+    """
+    is_group = len(again["disk"]) > 1
+    # A single disk that gets a new image changes atomically.
+    disks = [plan.disk.name for plan in plans if is_group or plan.way is Way.OVERWRITE]
+    if not disks:
+        yield
+        return
+    config = context.load()
+    state_dir = config.server.state_dir
+    # Ignore an unusable state directory, because no server could start with it either.
+    with suppress(StateError):
+        recreate_state_dir(config, context.file)
+    ask_about_disks = partial(context.ask, config, disks=disks)
+    try:
+        with running_command(state_dir) as command:
+            ask_about_disks("begin_restore", command=command, arguments=again)
+            yield
+            ask_about_disks("end_restore", is_complete=True)
+    except (ExpectedError, KeyboardInterrupt):
+        with suppress(ExpectedError):
+            ask_about_disks("end_restore", is_complete=False)
+        if offline := [disk for disk in disks if has_marker(state_dir, disk)]:
+            remedy = Remedy("Restore again", "restore-disk", again, str(context.file))
+            advice = context.wording(cli=f"run: {remedy}", web="follow the alert.")
+            text = f"The restore is incomplete, and keeps {describe_disks(offline)} offline."
+            context.inform(logging.WARNING, f"{text} To repeat it, {advice}")
+        raise
+
+
+def write(plan: RestorePlan) -> Outcome:
     """Carry out a restore plan.
 
     A disk that is larger than its copy is shrunk last, so a crash can leave zeroes at its end.
     """
+    # Load the config again, because the restore of another disk may have changed it.
+    disk = replace(plan.disk, config=plan.disk.context.load())
     copy_bytes = plan.copy.entry.size_bytes
-    size_bytes = max(copy_bytes, before.size_bytes, disk.config.disks[disk.name].size_bytes or 0)
+    configured_bytes = disk.config.disks[disk.name].size_bytes or 0
+    size_bytes = max(copy_bytes, plan.before.size_bytes, configured_bytes)
     match plan.way:
         case Way.OVERWRITE:
-            _overwrite(disk, plan, content, size_bytes)
+            _overwrite(disk, plan, size_bytes)
         case Way.RECREATE:
-            _recreate(disk, plan, content, size_bytes, is_open=before.is_open)
+            _recreate(disk, plan, size_bytes)
         case Way.REPLACE:
-            _replace(disk, plan, content, size_bytes)
+            _replace(disk, plan, size_bytes)
     if size_bytes > copy_bytes:
         _shrink(disk, copy_bytes)
+    line = f'Restored disk "{disk.name}" from {plan.copy.backup.path}.'
+    return replace(plan.outcome(), lines=(line,))
 
 
-def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int) -> None:
-    # Ignore an unusable state directory, because no server could start with it either.
-    with suppress(StateError):
-        # The state directory will hold the marker that keeps the disk offline during the restore.
-        recreate_state_dir(disk.config, disk.context.file)
+def _overwrite(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
     with disk.context.progress("restoring") as progress, ExitStack() as stack:
         # After step 1, the config has the new size, but the disk has its old data and expands only
         # at the server's next start. The data is sent after this block, so that a failed transfer
         # does not revert the size.
         with disk.expanding(size_bytes):
             # This is the last chance to cancel while the disk is unchanged.
-            progress(0, content.image.data_bytes)
+            progress(0, plan.copy.data_bytes)
             # After step 2, a durable marker keeps the disk offline, even across a restart.
             _, incoming = stack.enter_context(disk.transfer(plan.copy))
         try:
             # After step 3, the server has flushed the data, and only then removed the restore's
             # marker. The disk is online with the new data and its old identity.
-            send_copy(incoming, content, progress)
+            send_copy(incoming, plan.content, progress)
         except ExpectedError as error:
             message = f'disk "{disk.name}" stays offline until it is restored again: {error}'
             raise ControlError(message) from error
-        except KeyboardInterrupt:  # a server that has received all data still finishes
-            disk.context.inform(
-                logging.WARNING,
-                f'Disk "{disk.name}" may be only partly restored. In that case, it stays offline'
-                " until it is restored again.",
-            )
-            raise
     # After step 4, the disk has the copy's identity as well as its data.
     if plan.adoption is not None:
         _adopt_identity(disk, plan)
 
 
-def _recreate(
-    disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int, *, is_open: bool
-) -> None:
+def _recreate(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
     context, config, file = disk.context, disk.config, disk.file
     state_dir = config.server.state_dir
     make_directories_for(file.parent, state_dir)
     # After step 1, the data is in a temporary file, and the disk's image is still missing.
     with (
         ExitStack() as expanded,
-        standalone_image(context, config, disk.name, content, file, size_bytes),
+        standalone_image(context, config, disk.name, plan.content, file, size_bytes),
     ):
         # After step 2, the identity, the config and the stale hosts are ready for the missing
         # image. They come first because the server may open the image as soon as it appears.
@@ -190,16 +231,19 @@ def _recreate(
         remove_parent(context, config, disk.name, plan.copy)
         expanded.enter_context(disk.expanding(size_bytes))
         context.ask(config, "mark_replaced", disk=disk.name)
+        is_in_group = note_written(state_dir, disk.name)
         # After step 3, which is the end of this block, the image exists, complete and durable. The
         # marker of an earlier, interrupted overwrite would still keep the disk offline.
     # Tell the server that we created this image. Otherwise, it would count as an attached one.
     announce_new_image(file, state_dir)
     # After step 4, no marker keeps the disk offline, so the server's next start serves the image.
-    delete_marker(state_dir, disk.name)
+    if not is_in_group:
+        delete_marker(state_dir, disk.name)
     warn_of_space_limits(context, config, [disk.name])
     # After step 5, a running server serves the image too. It must reopen the disk if it had the
     # deleted file open, or expected a differencing image or another path.
     was_child = config.disks[disk.name].differencing_of is not None
+    is_open = plan.before.is_open
     if is_open or was_child or disk.is_served_from_elsewhere():
         _reopen(disk, force=is_open)
     else:  # the resize makes the server open the disk now, instead of at its next retry
@@ -207,12 +251,12 @@ def _recreate(
             ask(state_dir, "resize", disk=disk.name, size_bytes=size_bytes)
 
 
-def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int) -> None:
+def _replace(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
     context, config = disk.context, disk.config
     new_file = disk.file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
     try:
         # After step 1, the data is in a temporary file, and the disk is unchanged.
-        with standalone_image(context, config, disk.name, content, new_file, size_bytes):
+        with standalone_image(context, config, disk.name, plan.content, new_file, size_bytes):
             if harmful := disk.examine(plan.copy, file_is_missing=True).harmful:
                 raise ControlError(harmful)  # an initiator has connected meanwhile
             # After step 2, a disk that was never served has the copy's identity, but still cannot
@@ -255,7 +299,7 @@ def _adopt_identity(disk: RestoredDisk, plan: RestorePlan) -> None:
     The reason is checked again because copying the data can take a long time.
     """
     copy = plan.copy
-    if disk.plan(plan.way, copy).adoption is not plan.adoption:
+    if disk.adoption(plan.way, copy) is not plan.adoption:
         return
     identity = SavedConfig.of(copy.backup).identities.get(copy.disk)
     if identity is None:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ....config.values import format_size
@@ -63,7 +63,12 @@ class DiskAlerts:
             comes_online = "It will come online as soon as it can be opened."
             remedy = f"{comes_online} If you change the config, reload it:"
             action: Remedy | None = self._remedy("Reload the config", "reload")
-            if disk.config.cdrom:
+            others = disk.remedies
+            if others and others[0].action == "restore-disk":  # a restore was interrupted
+                remedy = "It stays offline until it is restored. Repeat the restore:"
+                action = replace(others[0], config=self._config_file)
+                others = ()
+            elif disk.config.cdrom:
                 remedy = f"{comes_online} To use another ISO file:"
                 action = self._remedy("Change disc", "change-disc", disk=name, image=None)
             elif disk.missing_parent is not None:
@@ -77,7 +82,7 @@ class DiskAlerts:
                 f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
                 remedy,
                 action,
-                others=disk.remedies,
+                others=others,
                 disk=name,
                 harm=disk.why_not_ready,
                 cause=_without_file_name(disk.why_not_ready, disk),

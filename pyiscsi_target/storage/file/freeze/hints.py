@@ -9,16 +9,15 @@ import ctypes
 import math
 import os
 import select
-import struct
 import sys
 from contextlib import suppress
 from pathlib import Path
 
+from ....linux.closed_writers import inotify_events
 from ....linux.mount_table import mount_table
 
 _OPENED = 0x20  # IN_OPEN
 _OF_DIRECTORY = 0x4000_0000  # IN_ISDIR
-_EVENT = struct.Struct("=iIII")  # watch, events, cookie, length of the name that follows
 _EVENTS_BYTES = 1 << 16
 
 
@@ -69,12 +68,9 @@ class FreezeHints:
 
     def _has_hint(self, events: bytes) -> bool:
         """Return whether one of the events concerns a directory that may be frozen next."""
-        at = 0
-        while at < len(events):
-            watch, mask, _, name_length = _EVENT.unpack_from(events, at)
+        for watch, mask, name_length in inotify_events(events):
             if not name_length or (mask & _OF_DIRECTORY and watch != self._of_system):
                 return True
-            at += _EVENT.size + name_length
         return False
 
 

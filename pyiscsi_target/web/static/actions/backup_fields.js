@@ -30,11 +30,12 @@ function forEachDisk({ disks = [] }, label, options) {
 }
 
 export const BACKUP_CHOICES = {
-  "recovery copies": ({ kind }) => kind !== "backup" && {
+  "recovery copies": () => ({
     onRequest: true,
     options: [["", "Ask me"], ["newest", "The newest copy of each disk"], ["same-time", "One point in time"]],
     hint: "A database and its log must be restored from one point in time.",
-  },
+  }),
+  "recovery damage": () => ({ onRequest: true, options: [["", "Leave it out"], ["true", "Restore what remains"]] }),
   "recovery sources": (subject) => forEachDisk(subject, "Data", [["image", "Existing image"], ["backup", "Backup"]]),
   "recovery directories": (subject, { directories = [] }) => directories.length > 1
     && forEachDisk(subject, "Directory", directories.map(({ path, free_bytes: free }) => [path, `${free === null ? "Unavailable" : `${bytes(free)} free`}: ${path}`])),
@@ -95,7 +96,10 @@ export const BACKUP_CHOICES = {
       : { value: String(keep ?? "all"), required: true, pattern: "[1-9][0-9]*|all", hint: 'Older backups are deleted after the next run. Enter "all" to keep all.' }),
   }),
 
-  "disks of backup": ({ disks }) => ({
+  "disks of backup": ({ disks, group }) => ({
+    value: disks.length === 1 ? [disks[0].name] : group,
+    checkBoxes: true,
+    hint: "A database and its log must be restored together.",
     options: disks.map(({ name, size_bytes: size, damaged }) => [name, `${name} (${bytes(size)}${damaged ? ", damaged" : ""})`]),
     none: "This backup has no readable disks.",
   }),

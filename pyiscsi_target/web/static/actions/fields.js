@@ -31,6 +31,10 @@ function freeName(name, taken) {
   return free;
 }
 
+function optionalTargets(targets) {
+  return { options: [...Object.keys(targets).map((name) => [name, nameOf(name)]), ["", "None (map the disk later)"]], flagIfEmpty: "no_target" };
+}
+
 function mutualUser(subject, settings) {
   return subject.kind === "target" ? subject.mutual_chap_user : settings.discovery_mutual_user;
 }
@@ -63,11 +67,9 @@ const CHOICES = {
     return options.length > 1 && { options };
   },
 
-  "optional targets": ({ luns }, { targets }) => ({
-    value: luns?.[0]?.target, // of the disk that is being cloned
-    options: [...Object.keys(targets).map((name) => [name, nameOf(name)]), ["", "None (map the disk later)"]],
-    flagIfEmpty: "no_target",
-  }),
+  "optional targets": (_, { targets }) => optionalTargets(targets),
+
+  "clone targets": (_, { targets }) => ({ ...optionalTargets(targets), value: "" }),
 
   "other targets": ({ otherTargets }) => ({ options: otherTargets.map((name) => [name, nameOf(name)]) }),
 
@@ -147,7 +149,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["new disk", "new notification", "images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination", "notification", "recovery directories"];
+const FROM_SERVER = ["new disk", "new notification", "images", "discs", "directories", "targets", "optional targets", "clone targets", "passwords", "backup folder", "job destination", "notification", "recovery directories"];
 
 // Return the path of the choices that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {
@@ -174,7 +176,7 @@ export function fieldsOf(form, about, subject, choices) {
     const { name, label, example: placeholder, required, multiple, options, advanced, group, unit } = field;
     const isAlwaysSent = required && more.value === undefined; // it identifies what is edited
     const isRow = Boolean(group);
-    const mustChoose = form.destructive && required && more.options?.length > 1;
+    const mustChoose = form.destructive && required && !multiple && more.options?.length > 1;
     return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, advanced, group, unit, isRow, mustChoose, isAlwaysSent, ...more }] : [];
   });
   // The first group of settings, which is the most used, precedes the groups of the action's own fields.

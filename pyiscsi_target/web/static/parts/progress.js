@@ -15,7 +15,7 @@ export function drawProgress({ action, state, progress }) {
   return h("div.progress", { key: "progress" },
     h("progress", { "aria-label": text, max: 100, value: total > 0 && (100 * done) / total }),
     h("p.soft", total > 0 ? `${text}: ${bytes(done)} of ${bytes(total)} (${Math.floor((100 * done) / total)}%)` : `${text}…`),
-    action === "restore-disk" && step === "restoring" && h("p", "If you cancel now, the disk stays offline until you restore it again."));
+    action === "restore-disk" && step === "restoring" && h("p", "If you cancel now, the disks stay offline until you restore them again."));
 }
 
 export function drawMessages({ warnings, output, errors }) {

@@ -36,7 +36,7 @@ export function diskSnapshots(disk, disks) {
     return [
       actionButton("restore", about, { label: "Restore", title: `Restore disk "${disk.name}" from snapshot "${name}"` }),
       all.length > 1 && restoreAll(name, all),
-      actionButton("clone", about, { label: "Clone", subject: { luns: disk.luns }, title: `Clone snapshot "${name}" of disk "${disk.name}"` }),
+      actionButton("clone", about, { label: "Clone", title: `Clone snapshot "${name}" of disk "${disk.name}"` }),
       editButton(about, snapshot, `disk "${disk.name}"`),
       actionButton("delete-snapshot", about, { label: "Delete", title: `Delete snapshot "${name}" of disk "${disk.name}"` }),
     ];

@@ -9,7 +9,6 @@ import sys
 import pytest
 
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.actions.restore.recovery_sources import Undecided
 from pyiscsi_target.admin.actions.restore.restore_server import RestoreServer
 from pyiscsi_target.admin.hosting.requirements import secret_files
 from pyiscsi_target.backup.destination import Backup
@@ -22,6 +21,7 @@ from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.scsi.reservations import ReservationType
 from pyiscsi_target.state.store import StateReader
 from pyiscsi_target.storage.schemes import NO_DISC
+from pyiscsi_target.util.errors import Undecided
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, damage, read_image, run
 from tests.support.storage.images import MIB

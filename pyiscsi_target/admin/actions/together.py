@@ -1,0 +1,95 @@
+"""Refuses a restore that would leave the disks of a target at two points in time."""
+
+from collections.abc import Sequence
+from typing import Annotated
+
+from pydantic import Field
+
+from ...config.model import Config
+from ...storage.images.snapshots import list_snapshots
+from ...util.errors import ExpectedError, Undecided
+from ...util.remedy import Remedy
+from ..control.requests import describe_disks
+from .action import Action
+from .context import ActionContext
+from .disks.new_disk import fresh_name
+from .disks.snapshot_selection import images_supporting_snapshots
+
+Alone = Annotated[
+    bool, Field(description="Restore only these disks, although their target has other ones.")
+]
+
+
+def repeated(action: Action, context: ActionContext, label: str, **changes: object) -> Remedy:
+    """Return a remedy that repeats an action with the user's options, and these `changes`."""
+    arguments = action.model_dump(mode="json", by_alias=True, exclude_defaults=True) | changes
+    if context.dry_run and not context.from_web_ui:
+        arguments["dry_run"] = True
+    return Remedy(label, type(action).model_fields["action"].default, arguments, str(context.file))
+
+
+def split_refusal(
+    action: Action,
+    context: ActionContext,
+    disks: Sequence[str],
+    others: Sequence[str],
+    obstacle: str | None,
+) -> ExpectedError:
+    """Return the error for a restore of `disks` that leaves out the `others` of their group.
+
+    `obstacle` is the sentence that says why the whole group cannot be restored, if it cannot.
+    """
+    named, left_out = describe_disks(disks), describe_disks(others)
+    lines = [
+        f"Nothing was restored, because {left_out} of the same target would not match {named},"
+        " which breaks a database that spans them."
+    ]
+    remedies = []
+
+    def offer(purpose: str, remedy: Remedy) -> None:
+        lines.append(f"{purpose}, run: {remedy}")
+        remedies.append(remedy)
+
+    if obstacle is not None:
+        lines.append(obstacle)
+    else:
+        config = context.load()
+        if survivors := _survivors(context, config, others):
+            lines.append(
+                f"Restoring {describe_disks(survivors)} too discards the newer data there."
+            )
+            if snapshot := _possible_snapshot(context, config, survivors):
+                offer("To save that data first", snapshot)
+            else:
+                lines.append("To save that data first, back it up to another destination.")
+        group = [*disks, *others]
+        whole = repeated(action, context, f"Restore all {len(group)} disks", disk=group)
+        offer("To restore the disks together", whole)
+    alone = repeated(action, context, f"Restore only {named}", alone=True)
+    offer(f"To restore only {named}", alone)
+    error = Undecided(*lines)
+    for remedy in remedies:
+        error.with_remedy(remedy)
+    return error
+
+
+def _survivors(context: ActionContext, config: Config, disks: Sequence[str]) -> list[str]:
+    """Return those of `disks` that have neither been deleted nor lost their image."""
+    images = images_supporting_snapshots(config, context.file)
+    lost = {disk for disk in disks if disk in images and not images[disk].exists()}
+    return [disk for disk in disks if disk in config.disks and disk not in lost]
+
+
+def _possible_snapshot(context: ActionContext, config: Config, disks: list[str]) -> Remedy | None:
+    """Return the remedy that takes a snapshot of the disks, unless its dry run fails."""
+    images = images_supporting_snapshots(config, context.file)
+    if not images.keys() >= {*disks}:
+        return None
+    try:
+        taken = {snapshot.name for disk in disks for snapshot in list_snapshots(images[disk])}
+        name = fresh_name("before-restore", {*taken, *config.disks})
+        context.ask(config, "snapshot", opens=disks, snapshot=name, disks=disks, dry_run=True)
+    except ExpectedError:
+        return None
+    arguments = {"snapshot": name, "disk": disks}
+    return Remedy("Create a snapshot", "snapshot", arguments, str(context.file))
