@@ -161,7 +161,7 @@ async def _restore_blank_disk(life: Simulation, name: str, remedy: str) -> None:
         life.log(f'# a host writes to the blank disk "{name}"')
         await unit.write(0, life.model.new_blocks(1), fua=True)
     await events.log_out(life)
-    command = Command(*await life.lab.launcher.parse(shlex.split(remedy)[1:]))
+    command = Command(*await life.lab.launcher.parse([*shlex.split(remedy)[1:], "--alone"]))
     preview = await life.finish(await life.start(command, "--dry-run"))
     require_warning_of_overwrite(preview)
     restore = await life.finish(await life.start(command))

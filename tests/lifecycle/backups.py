@@ -143,20 +143,25 @@ class Backups:
                 yield Path(os.path.abspath(base / job["destination"])), job["keep"]
 
     def _check_choice(self, run: Run, after: View) -> None:
-        """Check that a restore has used the newest intact copy of its disk, with its size."""
+        """Check that a restore has used the newest copies of its disks, with their sizes."""
         used = Path(run.result["backup"])
         backups = self.within(self._root / run.fields["folder"])
         require(used in backups, "a restore uses the folder that it is given", used)
-        size_bytes = after.disks[run.result["disk"]]["size_bytes"]
         sizes = {copy.size_bytes for copy in backups[used].values()}
-        require(
-            size_bytes in sizes or run.result["warnings"], "a restore sets the size", size_bytes
-        )
-        if (copy := backups[used].get(run.fields["disk"])) and used != max(backups):
-            newer = [one for path, its in backups.items() if path > used for one in its.values()]
-            better = [one for one in newer if one.identity == copy.identity and not one.is_damaged]
-            is_other_disk = copy.image.name != run.fields["disk"]  # the name has changed hands
-            require(not better or is_other_disk, "a restore uses the newest intact copy", used)
+        for name in run.restored_disks:
+            size_bytes = after.disks[name]["size_bytes"]
+            is_right = size_bytes in sizes or run.result["warnings"]
+            require(is_right, "a restore sets the size", size_bytes)
+        if "as_copy" in run.fields and len(run.command.disks) > 1:
+            return  # the copies come from the newest backup that has all of them
+        newer = [one for path, its in backups.items() if path > used for one in its.values()]
+        for name in backups[used].keys() & run.command.disks:
+            copy = backups[used][name]
+            better = [one for one in newer if one.identity == copy.identity]
+            if "as_copy" in run.fields:  # only a separate copy may come from an older backup
+                better = [one for one in better if not one.is_damaged]
+            is_other_disk = copy.image.name != name  # the name has changed hands
+            require(not better or is_other_disk, "a restore uses the newest copy", used)
 
 
 def _wwn_in(name: str, views: Sequence[View]) -> str | None:

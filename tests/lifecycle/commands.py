@@ -41,6 +41,11 @@ class Run:
         return self.process.result
 
     @property
+    def restored_disks(self) -> list[str]:
+        """The names that the disks of a restore have afterwards, as far as they are known."""
+        return self.result.get("disks", self.command.disks)
+
+    @property
     def succeeded(self) -> bool:
         return self.process.status == 0
 

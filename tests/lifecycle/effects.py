@@ -89,7 +89,8 @@ def _attached(case: Case) -> bool:
 def _cloned(case: Case) -> bool:
     clone, source = case.after.disks[case["name"]], case.before.disks.get(case["disk"])
     has_size = case["snapshot"] or not source or clone["size_bytes"] == source["size_bytes"]
-    return has_size and not clone["snapshots"] and case.is_mapped(case["name"])
+    is_mapped_as_asked = case.is_mapped(case["name"]) if case["target"] else not clone["luns"]
+    return has_size and not clone["snapshots"] and is_mapped_as_asked
 
 
 def _renamed(case: Case) -> bool:

@@ -59,7 +59,7 @@ async def lose_disk(life: Simulation, name: str) -> None:
     if (await life.run(Command("detach", {"disk": name, "force": True}))).succeeded:
         await life.run(Command("delete-image", {"name": name, "confirm": name, "snapshots": True}))
         await events.log_out(life)
-        command = Command("restore-disk", {"folder": _VAULT, "disk": name})
+        command = Command("restore-disk", {"folder": _VAULT, "disks": [name], "alone": True})
         await _recover(life, {name: before[name]}, command)
 
 
@@ -188,7 +188,7 @@ async def _recover_images(life: Simulation, before: View, *, has_state: bool) ->
     for name in lost:
         wwn = before.disks[name]["wwn"]
         if wwn in copies and (name in life.view.disks or copies[wwn].name == name):
-            fields = {"folder": _VAULT, "disk": name, "force": True}
+            fields = {"folder": _VAULT, "disks": [name], "force": True, "alone": True}
             run = await life.run(Command("restore-disk", fields), previews=True)
             require(
                 run.succeeded or _lacks_space(run),

@@ -71,7 +71,7 @@ class Endangered(Simulation):
         return await super().disks_in_use(commands)
 
     def _give_up(self, one: Run) -> None:
-        for name in (*one.command.disks, one.result.get("disk")):
+        for name in (*one.command.disks, *one.result.get("disks", ())):
             files = self.lost.pop(name, None)
             if files and one.action == "detach" and one.succeeded:
                 warnings = " ".join(one.result["warnings"])

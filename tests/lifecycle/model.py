@@ -98,10 +98,7 @@ class Model:
             if run.action in ("restore", "restore-disk") and run.may_have_acted:
                 for image, sources in self._restored_by(run, before, runs):
                     restored.setdefault(image, set()).update(sources)
-                    is_in_place = run.action == "restore" or (
-                        run.result.get("disk") in before.disks and "path" not in run.result
-                    )
-                    certain |= {image} if run.succeeded and is_in_place else set()
+                    certain |= {image} if run.succeeded else set()
                     image.appearance.pop("size", None)
                     if run.action == "restore" and run.succeeded and len(runs) == 1:
                         image.appearance["size"] = image.snapshots[
@@ -120,12 +117,15 @@ class Model:
             for image in filter(None, (self.image_of(before, name) for name in run.command.disks)):
                 yield image, snapshot_contents(image, run.fields["snapshot"], runs)
             return
-        if "path" in run.result or run.fields.get("as_copy"):  # it has created a new disk
+        if run.fields.keys() & {"as_copy", "name"}:  # it creates new disks
             return
-        named = self.image_of(before, run.result.get("disk", run.fields["disk"]))
-        for image in [named] if named else self.images.values():
-            sources = self._contents_in_backup(run, run.fields["disk"], image)
-            yield image, sources | (image.history if may_back_up(runs) else set())
+        for name, current in zip(run.command.disks, run.restored_disks, strict=True):
+            named = self.image_of(before, current)
+            if named is None and "disks" in run.result:  # a deleted disk gets a new image
+                continue
+            for image in [named] if named else self.images.values():
+                sources = self._contents_in_backup(run, name, image)
+                yield image, sources | (image.history if may_back_up(runs) else set())
 
     def _contents_in_backup(self, run: Run, name: str, image: Image | None) -> set[Content]:
         """Return the copies that a command may have restored for a disk, which it calls `name`."""
@@ -220,11 +220,8 @@ class Model:
         """Return what a new image may contain if this command has created it."""
         if run.action == "restore-server":  # `losses` checks which one it is
             return {copy.content for *_, copy in self.backups}
-        return (
-            self._contents_in_backup(run, run.fields["disk"], None)
-            if run.action == "restore-disk"
-            else set()
-        )
+        names = run.command.disks if run.action == "restore-disk" else ()
+        return set().union(*(self._contents_in_backup(run, name, None) for name in names))
 
     # The state after the step
 

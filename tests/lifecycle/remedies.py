@@ -15,11 +15,12 @@ def check_remedy(model: Model, view: View, preview: Run) -> None:
 
     No other remedy may change any data, which the model checks after each command.
     """
-    image = model.image_of(view, preview.fields["disk"])
+    (disk, *_) = preview.command.disks
+    image = model.image_of(view, disk)
     if not preview.succeeded or preview.fields.get("as_copy") or image is None:
         return
     used = Path(preview.result["backup"])
-    copy = model.backups.copies[used][preview.fields["disk"]]
+    copy = model.backups.copies[used][disk]
     if image.possible == {copy.content}:
         return
     require(not copy.is_stand_in, _RULE, f"{image.name} would get the blank disk in {used}")
@@ -35,4 +36,4 @@ def check_remedy(model: Model, view: View, preview: Run) -> None:
 
 def require_warning_of_overwrite(preview: Run) -> None:
     is_announced = any("overwritten" in warning for warning in preview.result["warnings"])
-    require(is_announced, _RULE, f"what hosts wrote to {preview.fields['disk']} would be lost")
+    require(is_announced, _RULE, f"what hosts wrote to {preview.command.disks} would be lost")

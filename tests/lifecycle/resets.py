@@ -29,7 +29,7 @@ async def interrupt_reset(
     else:
         return
     recorded = life.hosts.stored_reservations(name)
-    reset = Command("restore", {**fields, "with_reservations": True, "force": True})
+    reset = Command("restore", {**fields, "with_reservations": True, "force": True, "alone": True})
     for point in points:
         await _fail_over(life, name)
         current = life.hosts.stored_reservations(name)

@@ -152,7 +152,7 @@ class Simulation:
                 it for it, one in self.view.snapshots(disk).items() if not one["complete"]
             ):
                 for command in (
-                    Command("restore", {"snapshot": name, "disks": [disk], "force": True}),
+                    Command("restore", {"snapshot": name, "disks": [disk], "force": True, "alone": True}),
                     Command("clone", {"snapshot": name, "disk": disk, "name": "mixed"}),
                 ):
                     run = await self.finish(await self.start(command))
@@ -226,6 +226,8 @@ class Simulation:
             preview = await self._preview(command)  # the host may have taken the space
         if preview:
             check_preview(before, preview, run, after, is_full=is_full)
+        if run.succeeded and run.action in RESTORES:
+            _require_whole_targets(run, before)
         await self.check([run], after)
         if not run.succeeded:
             await self._follow_advice(run)
@@ -249,9 +251,9 @@ class Simulation:
         """Run the commands that an error suggests."""
         for line in _SUGGESTION.findall("\n".join(failed.result.get("errors", ()))):
             self.make_room()
-            await self.run_suggested(line)
+            await self.run_suggested(line, is_alert=False)
 
-    async def run_suggested(self, line: str) -> None:
+    async def run_suggested(self, line: str, *, is_alert: bool = True) -> None:
         """Run a command line from a message, without its first word. It must work."""
         words = [{"NAME": "spare"}.get(word, word) for word in shlex.split(line)]
         if any(re.fullmatch(r"(.*=)?[A-Z]+", word) for word in words):
@@ -262,7 +264,9 @@ class Simulation:
             return
         if parsed := await self.lab.launcher.parse(words):
             command = Command(*parsed)
-            if command.action == "restore-disk":
+            if is_alert and command.action in RESTORES:  # it names only the lost disk
+                command = replace(command, fields={**command.fields, "alone": True})
+            if is_alert and command.action == "restore-disk":
                 insistent = replace(command, fields={**command.fields, "connected": True})
                 check_remedy(self.model, self.view, await self._preview(insistent))
             process = (await self.run(command)).process
@@ -304,12 +308,25 @@ def _check_force(run: Run, before: View, sessions: set[str]) -> None:
     """Check that a command without --force has left alone the targets with these `sessions`."""
     if run.action not in _NEED_FORCE or run.fields.keys() & {"force", "connected"}:
         return
-    if run.action == "restore-disk":
-        is_new_disk = "path" in run.result
-        if is_new_disk or Path(before.disks[run.result["disk"]]["path"]) not in before.files:
-            return  # no host can have been using it
+    disks = run.restored_disks if run.action in RESTORES else [run.result.get("disk")]
+    if run.action == "restore-disk":  # no host can have been using a new or a missing image
+        existing = before.disks.keys() & disks
+        disks = [name for name in existing if Path(before.disks[name]["path"]) in before.files]
     targets = {run.result.get("target")}
     if run.action in ("detach", *RESTORES):
-        disks = run.command.disks if run.action == "restore" else [run.result["disk"]]
         targets = {one["target"] for name in disks for one in before.disks[name]["luns"]}
     require(not targets & sessions, "a disk that is in use needs --force", run.command)
+
+
+def _require_whole_targets(run: Run, before: View) -> None:
+    """Check that a restore without --alone has covered all writable disks of its targets."""
+    if run.fields.keys() & {"alone", "as_copy"}:
+        return
+    targets = {
+        name: {lun["target"] for lun in disk["luns"]}
+        for name, disk in before.disks.items()
+        if not (disk["read_only"] or disk["discard_on_exit"])
+    }
+    restored = {target for name in run.restored_disks for target in targets.get(name, ())}
+    others = [name for name in targets.keys() - run.restored_disks if targets[name] & restored]
+    require(not others, "the disks of a target are restored together", others)

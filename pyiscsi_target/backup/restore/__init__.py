@@ -1,6 +1,7 @@
 """Restoring: choosing a backup, reading it even if it is damaged, and creating a server from it.
 
-A restore uses a disk's newest intact copy in the one destination or backup that the user specifies.
+A restore reads from the one destination or backup that the user specifies. Only a separate copy or
+a lost server falls back on an older backup.
 Copies in other destinations only cause a warning or a question. A damaged copy counts as intact if
 all of its data can be salvaged, and is otherwise used only with `--damaged`. Half of this choice
 is made in this package:
@@ -13,7 +14,7 @@ is made in this package:
 The other half is in `admin/actions/restore/`:
 
 - `recovery_plan.py` has the table that picks one of the listed copies.
-- `restore_existing.py` picks the copy for a disk that is still in the config.
+- `restore_sources.py` picks the one backup from which disks of this server are restored.
 - `identity_match.py` decides whether a namesake's copy may overwrite that disk.
 
 `in_place` then writes the copy over a served disk (see `admin.handlers.restore`), or `extraction`

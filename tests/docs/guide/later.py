@@ -51,16 +51,6 @@ def inline(text, arguments, **placeholders):
     return command
 
 
-async def restore_disks(text, lab):
-    """The guide's backups have no labels, so only `quorum`, which is not restored, keeps one."""
-    newest = str(max(lab.directory.glob("backups/2*")))
-    await lab.run(inline(text, "schedule change JOB --keep all", JOB="nightly"))
-    await follow_blocks(text.replace("BACKUP", newest), lab)
-    disks = await lab.nodes.look_at_disks()
-    assert [label for *_, label in disks.values()] == [b"LUN 0", b"", b""]
-    await lab.nodes.write_labels()
-
-
 async def recover_lost_server(text, lab):
     await lab.run("pyiscsi-target schedule run nightly")
     await lab.stop()
@@ -160,11 +150,8 @@ async def survive_emergencies(text, lab):
     await run("backups restore-server FILE FOLDER --directory IMAGES")
     image.unlink()
     await run("serve")
-    await run("backups restore FOLDER NAME")
-    newest = str(max(lab.directory.glob("backups/2*")))
-    await lab.run(inline(text, "disk clone NAME CLONE --no-target", NAME="logs", CLONE="saved"))
-    await lab.run(inline(text, "backups restore BACKUP NAME", BACKUP=newest, NAME="logs"))
-    await lab.run("pyiscsi-target disk detach saved")
+    refused = inline(text, "backups restore FOLDER NAME", FOLDER="backups", NAME="data")
+    await lab.run(f"{refused} 2>&1 | sed -n 's/^To .*\\(first\\|together\\), run: //p' | sh -e")
 
     image.unlink()
     shutil.rmtree(lab.directory / "config.state")
@@ -180,7 +167,6 @@ async def survive_emergencies(text, lab):
 STORIES = {
     "how-to/emergencies.md": survive_emergencies,
     "how-to/emergencies.md#Recovering from a lost server": recover_lost_server,
-    "how-to/emergencies.md#Restoring disks": restore_disks,
     "how-to/image-files.md": convert_images,
     "how-to/manage-disks.md": manage_disks,
     "how-to/move-disk.md": move_disk_with_child,

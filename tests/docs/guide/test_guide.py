@@ -25,7 +25,6 @@ TIMEOUT_S = 900
 RISKIEST_PAGES = (
     "how-to/chap-secrets.md",
     "how-to/emergencies.md#Recovering from a lost server",
-    "how-to/emergencies.md#Restoring disks",
     "how-to/manage-disks.md",
 )
 WIDE_TABLE = f"Disk  {'WWN':{WIDTH}}Owner\ndata  {'3A':{WIDTH}}node1"
