@@ -54,7 +54,7 @@ def restore_snapshot(lab):
         run("disk", "snapshot", "monday", "a", "--config", lab.config)
         lab.write("a", MIB, b"new." * 128)
         lab.back_up()
-        run("disk", "restore", "monday", "a", "--config", lab.config, "--force")
+        run("disk", "restore", "monday", "a", "--alone", "--config", lab.config, "--force")
     lab.disks["a"] = old
 
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyiscsi_target.admin.actions.restore import standalone_image
+from pyiscsi_target.admin.actions.restore import restore_existing, standalone_image
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import restore
 from pyiscsi_target.client.cdbs import read_16, write_16
@@ -484,6 +484,11 @@ async def test_backup_and_clone_save_the_data_and_detach_warns_of_its_loss(tmp_p
     assert copy.name == "copy.vhdx"
 
 
+def without_rescue(monkeypatch):
+    """Let a restore treat lost files like those that were overwritten, which cannot be rescued."""
+    monkeypatch.setattr(restore_existing, "_require_no_open_files", lambda disk: None)
+
+
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("suffix", "lose"), [("vhdx", delete), ("vhd", replace)])
 async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, monkeypatch, suffix, lose):
@@ -496,6 +501,10 @@ async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, monkeypat
         peer = await chain.live.log_in()
         assert not (await peer.command(write_16(1, 1), data=bytes(512))).status
         lose(chain.two)
+        assert "disk rescue" in await chain.fails(
+            f"backups restore {tmp_path}/backups data --force"
+        )
+        without_rescue(monkeypatch)
         await chain.fails(f"backups restore {tmp_path}/backups data")
         async with peer.responding():
             await chain.succeeds(f"backups restore {tmp_path}/backups data --connected")
@@ -518,10 +527,11 @@ async def test_restore_rejected_by_a_late_login_does_not_edit_the_config(tmp_pat
         asyncio.run_coroutine_threadsafe(lab.live.log_in(), loop).result()
 
     monkeypatch.setattr(standalone_image, "require_unchanged", log_in)
+    without_rescue(monkeypatch)
     async with lab.served():
         await lab.succeeds(f"backup {tmp_path}/backups")
         (tmp_path / "golden.vhdx").unlink()
-        assert "is in use by" in await lab.fails(f"backups restore {tmp_path}/backups a")
+        assert "is in use by" in await lab.fails(f"backups restore {tmp_path}/backups a --alone")
     assert lab.config.read_text() == before
     assert not [*tmp_path.glob(".pyiscsi-target-*")]
 
@@ -551,6 +561,7 @@ async def test_wwn_is_restored_only_with_the_data(tmp_path, monkeypatch, loses_i
         if loses_images:
             await chain.succeeds("disk snapshot one data")
             chain.one.unlink()
+            without_rescue(monkeypatch)
             with monkeypatch.context() as patch:
                 patch.setattr(restore, "replace_file", fail)
                 await chain.fails(f"backups restore {backup} data")
@@ -595,13 +606,14 @@ async def test_alert_for_a_missing_parent_has_steps_that_work(tmp_path, way_out)
 
 
 @pytest.mark.slow
-async def test_restore_after_a_lost_golden_image_removes_it_from_the_config(tmp_path):
+async def test_restore_after_a_lost_golden_image_removes_it_from_the_config(tmp_path, monkeypatch):
+    without_rescue(monkeypatch)
     lab = Chain(tmp_path)
     golden_lab(tmp_path)
     async with lab.served():
         await lab.succeeds(f"backup {tmp_path}/backups")
         (tmp_path / "golden.vhdx").unlink()
-        await lab.succeeds(f"backups restore {tmp_path}/backups a")
+        await lab.succeeds(f"backups restore {tmp_path}/backups a --alone")
     async with lab.served():
-        await lab.succeeds(f"backups restore {tmp_path}/backups b")
+        await lab.succeeds(f"backups restore {tmp_path}/backups b --alone")
         assert [alert["disk"] for alert in await lab.alerts()] == ["golden"]

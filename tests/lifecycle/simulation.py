@@ -152,7 +152,9 @@ class Simulation:
                 it for it, one in self.view.snapshots(disk).items() if not one["complete"]
             ):
                 for command in (
-                    Command("restore", {"snapshot": name, "disks": [disk], "force": True, "alone": True}),
+                    Command(
+                        "restore", {"snapshot": name, "disks": [disk], "force": True, "alone": True}
+                    ),
                     Command("clone", {"snapshot": name, "disk": disk, "name": "mixed"}),
                 ):
                     run = await self.finish(await self.start(command))

@@ -221,7 +221,10 @@ class Chooser:
             _ENABLE,
             Command("delete-snapshot", {"snapshot": "two", "disks": [disk]}),
             Command("backup", {"folder": DESTINATIONS[0], "format": "vhdx", "disk": [disk]}),
-            Command("restore-disk", {"folder": DESTINATIONS[0], "disks": [disk], "connected": True, "alone": True}),
+            Command(
+                "restore-disk",
+                {"folder": DESTINATIONS[0], "disks": [disk], "connected": True, "alone": True},
+            ),
         ]
         steps = [Step(Simulation.run, command).perform for command in commands]
         fates = {1: lost_files.COPIED, 2: lost_files.DELETED}

@@ -204,7 +204,7 @@ async def test_action_that_disrupts_hosts_needs_force(tmp_path):
         await page.do(await page.preview(**SNAPSHOT))
         await page.live.log_in()
         for action in (
-            {**SNAPSHOT, "action": "restore"},
+            {**SNAPSHOT, "action": "restore", "alone": True},
             {"action": "detach", "disk": "data"},
             {"action": "remove-target", "name": TARGET},
         ):
@@ -218,7 +218,7 @@ async def test_action_that_disrupts_hosts_needs_force(tmp_path):
                     assert text in refused.stderr
             assert state_of(page) == before
             preview = await page.preview(**action, force=True)
-            assert preview["command"].endswith(" --force")
+            assert " --force" in preview["command"]
             await page.do(preview)
         assert not page.live.app.running.config.targets
 

@@ -153,7 +153,7 @@ async def test_a_backup_job_waits_for_a_clone(lab, tmp_path, monkeypatch):
 
 async def test_a_backup_is_not_deleted_while_it_is_restored(lab, tmp_path):
     folder = (await lab.start("backup", folder=str(tmp_path / "backups"))).result["backup"]
-    async with lab.paused("restore-disk", folder=folder, disk="data"):
+    async with lab.paused("restore-disk", folder=folder, disk="data", alone=True):
         deletion = await lab.start_waiting("delete-backup", folder=folder)
     await deletion
 

@@ -40,7 +40,7 @@ def test_a_name_selects_the_image_unless_a_file_has_that_name(tmp_path):
     done("create x.vhdx --size 4MiB")
     image = str(tmp_path / "x.vhdx")
     assert done("info data")["path"] == done("check data")["path"] == image
-    assert done("create child.vhdx --parent data")["parent"] == image
+    assert "is the image of disk" in disk("create child.vhdx --parent data").output
     assert disk("info ./data").exit_code == disk("info dusk").exit_code == 1
     Path("data").mkdir()
     assert done("info data")["path"] == image

@@ -5,6 +5,10 @@ import itertools
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
+from pyiscsi_target.storage.images.inspect import describe_chain
+from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.format import BlockState
 from tests.support.storage.images import GIB, MIB
 from tests.support.storage.recording_file import RecordingFile
@@ -219,3 +223,12 @@ async def test_power_loss_while_a_child_grows_never_exposes_parent_data(start_by
             assert await read(found, 0, length) == content.ljust(length, b"\0")
     assert flushes > 3
     assert await read(disk, 0, 3 * MIB) == content.ljust(3 * MIB, b"\0")
+
+
+async def test_an_expanded_fixed_disk_has_all_of_its_blocks(tmp_path):
+    path = tmp_path / "fixed.vhdx"
+    create_image(path, NewImage(ImageFormat.VHDX, ImageKind.FIXED, 2 * MIB, MIB))
+    async with open_image(path, read_only=False) as disk:
+        await disk.resize(4 * MIB)
+    async with open_image(path, read_only=True) as disk:
+        assert describe_chain(disk)[0].allocated_bytes == 4 * MIB

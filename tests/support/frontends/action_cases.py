@@ -202,7 +202,7 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("snapshot", **SNAPSHOT),
         do("change-snapshot", Effect.OTHER, **SNAPSHOT, description="it is $x", retention="keep"),
         do("grow", disk="vhdx", size="16 MiB"),
-        do("restore", **SNAPSHOT, force=True),
+        do("restore", **SNAPSHOT, force=True, alone=True),
         do("delete-snapshot", **SNAPSHOT),
     ],
     "disks": [
@@ -271,8 +271,8 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("verify-backups", Effect.OTHER, folder=BACKUPS),
         do("delete-backup", folder=oldest_backup),
         do("grow", disk="vhdx", size="4MiB"),
-        do("restore-disk", folder=BACKUPS, disk="vhdx", force=True),
-        do("restore-disk", Effect.OTHER, folder=BACKUPS, disk="raw", force=True),
+        do("restore-disk", folder=BACKUPS, disk="vhdx", force=True, alone=True),
+        do("restore-disk", Effect.OTHER, folder=BACKUPS, disk=[*IMAGES], force=True),
         do("restore-identity", Effect.REJECTED),  # needs a server that has lost its state
         move_backups_away,
         do("backup", folder=BACKUPS),
@@ -283,7 +283,7 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("backup", folder=BACKUPS),
         do("restore-disk", folder=BACKUPS, disk="vhd", as_copy=True),
         do("detach", disk="raw", force=True),
-        do("restore-disk", folder=BACKUPS, disk="raw"),
+        do("restore-disk", folder=BACKUPS, disk="raw", alone=True),
         do("restore-server", Effect.REJECTED, folder=BACKUPS),
         *(do("detach", disk=disk, force=True) for disk in (*IMAGES, "vhd-copy")),
         do("remove-target", name=TARGET),

@@ -14,7 +14,7 @@ from ....backup.restore.selection import warn_of_skipped
 from ....backup.verification import problems_of
 from ....config.model import Config
 from ....util.errors import ExpectedError, UsageError
-from ...control import Json
+from ...control import ControlError, Json
 from ...control.requests import describe_disks
 from ...jobs.backup_report import current_seeds
 from ..action import Action, Button, FormField, Text
@@ -181,7 +181,6 @@ class RestoreDisk(Action):
         config = sources.config
         backup = self._choose_backup(context, sources)
         chosen = sources.in_backup(backup)
-        self._require_whole_group(context, sources, backup)
         sources.explain(backup)
         existing = [source for source in chosen if source.is_existing]
         deleted = [source for source in chosen if not source.is_existing]
@@ -191,6 +190,10 @@ class RestoreDisk(Action):
         rehearsal = replace(context, dry_run=True, inform=lambda level, text: None)
         for source in deleted:
             restore_deleted(rehearsal, Content(source.copy), source.name)
+        self._require_whole_group(context, sources, backup)
+        for disk in checked:
+            if disk.state.harmful and not context.dry_run:
+                raise ControlError(disk.state.harmful)
         contents = self._verify(context, sources, backup)
         plans = [plan_existing(disk, contents[disk.restored.name]) for disk in checked]
         if context.dry_run:

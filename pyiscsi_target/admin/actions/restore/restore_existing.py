@@ -44,7 +44,10 @@ class CheckedDisk(NamedTuple):
 
 
 def check_existing(disk: RestoredDisk, copy: Image) -> CheckedDisk:
-    """Raise ExpectedError if a disk cannot be restored from a copy, without reading that."""
+    """Raise ExpectedError if a disk cannot be restored from a copy, without reading that.
+
+    If the disk is only in use, the result's `state.harmful` says so.
+    """
     context = disk.context
     # Read the seed first, because opening the disk may generate one.
     seed = current_seeds(disk.config)[disk.name]
@@ -55,7 +58,7 @@ def check_existing(disk: RestoredDisk, copy: Image) -> CheckedDisk:
     if not (context.dry_run and context.from_web_ui):  # that preview offers "Continue anyway"
         disk.match(copy).require_accepted(seed)
     # This check is silent, because the check after the verification repeats its warnings.
-    quiet = replace(context, inform=lambda level, text: None)
+    quiet = replace(context, dry_run=True, inform=lambda level, text: None)
     return CheckedDisk(disk, way, seed, _check(replace(disk, context=quiet), way, copy))
 
 

@@ -11,7 +11,6 @@ from pyiscsi_target.config.load import load_config
 from tests.support.frontends.commands import change, succeeds
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import serving
-from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, run
 from tests.support.storage.images import KIB
 from tests.support.storage.losses import EmptySetup
@@ -39,53 +38,6 @@ def edit_config(lab, edit):
     lab.config.write_text(tomlkit.dumps(document))
 
 
-def database_warning(lab, disk, *options):
-    """Restore a disk, and return the warning about the other disks of a database, or ""."""
-    output = run("backups", "restore", lab.config, lab.destination, disk, *options)
-    return "".join(line for line in output.splitlines() if "database" in line)
-
-
-# A restore of one disk
-
-
-def test_restore_names_only_the_disks_of_its_target_that_the_backup_has(tmp_path):
-    lab = lab_with(tmp_path, "logs", "data", "elsewhere")
-    lab.back_up()
-
-    def rearrange(document):
-        document["disks"]["later"] = {"path": "later.img", "size": SIZE}
-        document["targets"][TARGET]["luns"] = {"0": "logs", "1": "data", "2": "later"}
-        document["targets"][f"{TARGET}-2"] = {"luns": {"0": "elsewhere"}}
-
-    edit_config(lab, rearrange)
-    image_of(lab, "logs").unlink()
-    for options in (["--dry-run"], []):
-        warning = database_warning(lab, "logs", *options)
-        named = [disk for disk in load_config(lab.config).disks if f'"{disk}"' in warning]
-        assert named == ["data"]
-        assert str(lab.backups()[0]) in warning
-
-
-@pytest.mark.slow
-def test_restore_of_a_copy_or_of_a_targets_only_disk_names_no_other_disk(tmp_path):
-    lab = lab_with(tmp_path, "logs", "data")
-    lab.back_up()
-    assert not database_warning(lab, "logs", "--as-copy")
-    run("disk", "unmap", "data", "--config", lab.config)
-    assert not database_warning(lab, "logs")
-
-
-@pytest.mark.slow
-def test_restore_of_a_deleted_disk_names_the_others_as_they_are_called_now(tmp_path):
-    lab = lab_with(tmp_path, "logs", "data")
-    lab.back_up()
-    run("disk", "rename", "data", "tables", "--config", lab.config)
-    run("disk", "detach", "logs", "--config", lab.config)
-    image_of(lab, "logs").unlink()
-    for options in (["--dry-run"], []):
-        assert '"tables"' in database_warning(lab, "logs", *options)
-
-
 @pytest.fixture
 def two_backups(tmp_path):
     lab = lab_with(tmp_path, "logs", "data")
@@ -100,46 +52,30 @@ def empty_manifests(backup):
         manifest.touch()
 
 
-def test_restore_warns_that_it_skips_a_newer_backup_that_is_unreadable(two_backups):
+def test_only_a_separate_copy_skips_a_newer_backup_that_is_unreadable(two_backups):
     lab = two_backups
     older, newer = lab.backups()
     restore = "backups", "restore", lab.config
     empty_manifests(newer)
-    for options in (["--dry-run"], []):
-        output = run(*restore, lab.destination, "data", *options)
-        assert f"skipped, because of an error: {newer}" in output
-    assert "skipped" not in run(*restore, older, "data", "--dry-run")
+    output = run(*restore, lab.destination, "data", "--as-copy")
+    assert f"skipped, because of an error: {newer}" in output
+    refusal = run(*restore, lab.destination, "data", "logs", status=1)
+    assert str(newer) in refusal
+    assert f"from {older}" in run(*shlex.split(refusal.partition("run: pyiscsi-target")[2]))
     newer.rename(newer.with_name("2001-01-01T00-00-00Z"))
-    assert "skipped" not in run(*restore, lab.destination, "data", "--dry-run")
+    run(*restore, lab.destination, "data", "logs", "--dry-run")
 
 
-async def test_web_preview_warns_of_a_skipped_backup_and_can_be_applied(two_backups):
+async def test_web_preview_of_a_copy_warns_of_a_skipped_backup_and_can_be_applied(two_backups):
     lab = two_backups
     empty_manifests(newer := lab.backups()[-1])
     server = {"state_dir": "state", "backup_folder": str(lab.destination)}
     async with serving_web_api(lab.directory, server=server, disks=lab.setup.disks) as api:
-        preview = await api.preview("restore-disk", folder=str(lab.destination), disk="data")
+        preview = await api.preview(
+            "restore-disk", folder=str(lab.destination), disk="data", as_copy=True
+        )
         assert f"skipped, because of an error: {newer}" in " ".join(preview["warnings"])
         assert not (await api.do(preview))["errors"]
-
-
-def test_restore_warns_that_a_jobs_next_run_will_delete_the_backup(two_backups):
-    def warning(backup, *options):
-        output = run("backups", "restore", lab.config, backup, "data", "--dry-run", *options)
-        return "".join(line for line in output.splitlines() if "next run" in line)
-
-    lab = two_backups
-    older, newer = lab.backups()
-    (link := lab.directory / "link").symlink_to(lab.destination)
-    jobs = {
-        "nightly": {"destination": str(link), "keep": 2},
-        "other": {"destination": str(lab.directory / "other"), "keep": 1},
-    }
-    edit_config(lab, lambda document: document.update(backup_jobs=jobs))
-    assert not warning(newer)
-    assert f'job "nightly" will delete {older}' in warning(older, "--as-copy")
-    run(*shlex.split(warning(older).partition(": pyiscsi-target")[2]))
-    assert not warning(older)
 
 
 # A lost state directory

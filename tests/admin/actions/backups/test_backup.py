@@ -29,6 +29,7 @@ from pyiscsi_target.backup import verification, writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.linux.closed_writers import CLOSED_WRITERS
 from pyiscsi_target.storage.base import StorageFault
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
 from pyiscsi_target.storage.filters import ErrorStore, Operation
@@ -288,7 +289,21 @@ async def test_a_backup_fails_if_the_server_leaves_out_a_piece(tmp_path, monkeyp
         assert len(directories_in(tmp_path / "backups")) == 1
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs inotify")
+async def test_backup_reads_the_whole_disk_after_another_program_has_written_to_it(tmp_path):
+    (tmp_path / "disk.img").write_bytes(OLD)
+    async with serving(config_of(tmp_path, disks=ONE), tmp_path):
+        await back_up(tmp_path, "--format", "vhdx")
+        with open(tmp_path / "disk.img", "r+b") as file:  # noqa: ASYNC230 - another program
+            file.write(b"unseen")
+        await back_up(tmp_path)
+        assert (await newest_content(tmp_path)).startswith(b"unseen")
+
+
 async def test_the_weekly_full_read_corrects_an_untracked_change_and_alerts(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        CLOSED_WRITERS, "watch", lambda fd: None
+    )  # the writer is on another machine
     (tmp_path / "disk.img").write_bytes(OLD)
     async with serving(config_of(tmp_path, disks=ONE), tmp_path) as live:
         await back_up(tmp_path, "--format", "vhdx")

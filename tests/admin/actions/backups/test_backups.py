@@ -30,7 +30,9 @@ def lab(tmp_path):
 
 
 def restore(lab, *options, disk="a", status=0):
-    return run("backups", "restore", lab.config, lab.destination, disk, *options, status=status)
+    return run(
+        "backups", "restore", lab.config, lab.destination, disk, "--alone", *options, status=status
+    )
 
 
 def served(lab):
@@ -205,7 +207,7 @@ def test_a_partly_restored_disk_comes_online_when_its_file_is_recreated(lab):
 def test_a_partly_restored_disk_comes_online_when_a_snapshot_is_restored(lab):
     run("disk", "snapshot", "before", "a", "--config", lab.config)
     interrupt_restore(lab)
-    run("disk", "restore", "before", "a", "--config", lab.config)
+    run("disk", "restore", "before", "a", "--alone", "--config", lab.config)
     assert can_be_opened(lab)
 
 
@@ -265,16 +267,13 @@ def test_ctrl_c_during_the_transfer_warns_that_the_disk_stays_offline(lab, monke
         raise KeyboardInterrupt
 
     monkeypatch.setattr(restore_writing, "send_copy", press_ctrl_c)
-    assert "stays offline" in restore(lab, status=1)
+    assert "offline" in restore(lab, status=1)
     assert not can_be_opened(lab)
 
 
-def test_several_disks_or_backups_are_rejected_with_advice(lab, monkeypatch):
+def test_several_backups_are_rejected_with_advice(lab, monkeypatch):
     monkeypatch.chdir(lab.directory)
-    for config in ((), (lab.config,), ("--config", lab.config)):
-        output = run("backups", "restore", *config, lab.destination, "a", "b", status=2)
-        assert "one disk at a time" in output
     (backup,) = lab.backups()
     assert "one backup at a time" in run("backups", "delete", backup, backup, status=2)
-    output = run("backups", "restore", lab.destination, "a", "--config", lab.directory, status=2)
+    output = run("backups", "delete", backup, "--config", lab.directory, status=2)
     assert "at a time" not in output

@@ -44,13 +44,22 @@ async def test_clone_has_the_data_but_a_new_identity(tmp_path, disk):
             await session.write(0, last, OLD)
             await succeeds("disk", "snapshot", "monday", "data", "--config", file)
             await session.write(0, last, NEW)  # not flushed
-            await succeeds("disk", "clone", "data", "now", "--config", file)
+            await succeeds("disk", "clone", "data", "now", "--lun", 1, "--config", file)
             await succeeds(
-                "disk", "clone", "data", "then", "--snapshot", "monday", "--config", file
+                "disk",
+                "clone",
+                "data",
+                "then",
+                "--snapshot",
+                "monday",
+                "--lun",
+                2,
+                "--config",
+                file,
             )
         assert await read_all(live) == [NEW, NEW, OLD]
     await succeeds("disk", "delete-snapshot", "monday", "data", "--config", file)
-    await succeeds("disk", "clone", "then", "offline", "--config", file)
+    await succeeds("disk", "clone", "then", "offline", "--target", TARGET, "--config", file)
     async with serving(load_config(file), tmp_path) as live:
         assert await read_all(live) == [NEW, NEW, OLD, OLD]
     disks = (await listed("disk", file)).values()
@@ -99,7 +108,7 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks={"data": inherited | own}), tmp_path):
         result = await succeeds("disk", "clone", "data", "copy", "--config", file, "--json")
-    facts = {"disk": "copy", "source": "data", "target": TARGET, "lun": 1}
+    facts = {"disk": "copy", "source": "data", "target": None, "lun": None}
     assert facts.items() <= json.loads(result.stdout).items()
     assert tomllib.loads(file.read_text())["disks"]["copy"] == {"path": "copy.vhdx", **inherited}
 

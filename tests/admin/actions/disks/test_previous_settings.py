@@ -39,7 +39,7 @@ async def test_preview_and_result_name_the_settings_that_no_option_overrides(tmp
 @pytest.mark.parametrize("is_served", [True, False])
 @pytest.mark.parametrize("is_device", [False, True])
 @pytest.mark.parametrize("key", ["discard_on_exit", "read_only"])
-async def test_protected_disk_returns_writable_with_a_warning(tmp_path, key, is_device, is_served):
+async def test_protected_disk_returns_with_its_protection(tmp_path, key, is_device, is_served):
     image = tmp_path / "data.img"
     image.write_bytes(bytes(MIB))
     with loop_device(tmp_path, image=image) if is_device else nullcontext(image) as path:
@@ -47,9 +47,9 @@ async def test_protected_disk_returns_writable_with_a_warning(tmp_path, key, is_
         file = await detach(tmp_path, keys, is_served=is_served)
         for options in (["--name=other", "--dry-run"], []):
             result = await change(file, "disk", "attach", path, *options)
-            assert f"{key} = true" in str(result["warnings"])
+            assert f"{key} = true" in str(result)
     disk = load_config(file).disks["data"]
-    assert (getattr(disk, key), disk.write_cache, disk.block_size) == (False, False, 4096)
+    assert (getattr(disk, key), disk.write_cache, disk.block_size) == (True, False, 4096)
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from pydantic import ValidationError
 
 from pyiscsi_target.admin.actions.disks.snapshots import TakeSnapshot
 from pyiscsi_target.storage.images import snapshots
-from pyiscsi_target.storage.images.snapshot_marks import Label
+from pyiscsi_target.storage.images.snapshot_marks import Label, read_label
 from tests.support.frontends.commands import change, fails, result_of, succeeds
 from tests.support.servers.live import MIB, config_of
 
@@ -46,13 +46,12 @@ async def test_snapshot_without_disks_covers_those_of_a_job_and_names_the_others
     assert len(snapshot_files(config)) == 6
 
 
-async def test_name_of_a_disk_or_file_is_rejected_alone_and_warned_of_before_disks(config):
+async def test_name_of_a_disk_or_file_is_rejected(config):
     for name in ("data", "data.img", "config.toml", "list"):
         await fails("disk", "snapshot", name, status=2)
+    for name in ("quorum", "quorum.img"):
+        assert "is a disk" in await fails("disk", "snapshot", name, "data", status=2)
     assert not snapshot_files(config)
-    (warning,) = (await change(config, "disk", "snapshot", "quorum", "data"))["warnings"]
-    assert warning.startswith('"quorum" is a disk')
-    assert snapshot_files(config) == ["data@quorum.img"]
 
 
 async def test_snapshot_of_all_disks_refuses_a_full_copy(config, monkeypatch):
@@ -71,10 +70,8 @@ async def test_snapshot_of_all_disks_refuses_a_parent(tmp_path):
     assert not snapshot_files(base)
 
 
-async def test_restore_needs_its_disks_and_warns_of_those_left_out(config):
+async def test_restore_needs_its_disks(config):
     await succeeds("disk", "snapshot", "start")
-    (warning,) = (await change(config, "disk", "restore", "start", "data"))["warnings"]
-    assert warning.endswith('have snapshot "start": quorum.')
     error = await fails("disk", "restore", config, "start", "--with-reservations", status=2)
     words = shlex.split(error.partition("run: pyiscsi-target")[2])
     assert words[2:5] == ["start", "quorum", "data"]
@@ -82,14 +79,17 @@ async def test_restore_needs_its_disks_and_warns_of_those_left_out(config):
     assert not (await succeeds(*words)).stderr
 
 
-async def test_keeping_a_jobs_snapshot_names_the_disks_on_which_it_still_expires(config):
+async def test_keeping_a_jobs_snapshot_covers_all_disks_that_have_it(config):
     for disk in ("quorum", "data"):
         snapshots.take_snapshot(config.parent / f"{disk}.img", "night", label=Label(job="nightly"))
-    keep = "disk", "change-snapshot", "night", "--keep"
-    for options in (["--dry-run"], []):
-        (warning,) = (await change(config, *keep, "data", *options))["warnings"]
-        assert 'have snapshot "night": quorum.' in warning
-    assert not (await change(config, *keep, "quorum"))["warnings"]
+
+    def labels():
+        return [read_label(config.parent / f"{disk}@night.img") for disk in ("quorum", "data")]
+
+    await change(config, "disk", "change-snapshot", "night", "data", "--keep", "--description=x")
+    assert [(label.job, label.description) for label in labels()] == [(None, None), (None, "x")]
+    await change(config, "disk", "change-snapshot", "night", "quorum", "--expire")
+    assert [label.job for label in labels()] == ["nightly", "nightly"]
 
 
 def test_api_needs_at_least_one_disk():

@@ -217,13 +217,15 @@ class GeneratedLab:
         return [disk.files.get(disk.image, 1) for disk in disks]
 
     async def restore(self, disk):
-        command = ("backups", "restore", self.config, self.vault, disk.name)
+        command = ("backups", "restore", self.config, self.vault, disk.name, "--alone")
         output = await self.run(*command, status=None)
         if "detach it" in output:
             await self.run("disk", "detach", disk.name, "--config", self.config)
             output = await self.run(*command)
         elif earlier := re.search("To restore that, specify (.*)", output):
-            output = await self.run("backups", "restore", self.config, earlier[1], disk.name)
+            output = await self.run(
+                "backups", "restore", self.config, earlier[1], disk.name, "--alone"
+            )
         if disk.newest > 1:  # a restore does what it is told, but not silently
             assert str(self.drive / max(disk.files, key=disk.files.get)) in output
 

@@ -31,7 +31,9 @@ async def command(*words, status=0):
 
 
 def restore(lab, *options, status=0):
-    return command("backups", "restore", lab.config, lab.destination, "a", *options, status=status)
+    return command(
+        "backups", "restore", lab.config, lab.destination, "a", "--alone", *options, status=status
+    )
 
 
 def seed(lab):
@@ -56,7 +58,7 @@ async def test_alert_names_the_backup_and_its_command_restores_data_and_wwn(tmp_
         await live.until(lambda: str(lab.backups()[0]) in str(alerts()))
         (alert,) = alerts()
         assert alert["actions"][0]["action"] == "restore-disk"
-        words = shlex.split(alert["command"])[1:]
+        words = [*shlex.split(alert["command"])[1:], "--alone"]
         before = seed(lab)
         assert (identity.logical_unit_name in await command(*words, "--dry-run")) == loses_state
         assert seed(lab) == before
@@ -148,7 +150,7 @@ async def test_command_of_the_alert_restores_the_newest_copy(tmp_path, copies, a
         (alert,) = [alert.report() for alert in live.app.alerts.find() if alert.disk == "a"]
         assert [remedy["action"] for remedy in alert["actions"]] == [*actions, "reload"]
         assert alert["text"].count(", from ") == len(actions)
-        await command(*shlex.split(alert["command"])[1:])
+        await command(*shlex.split(alert["command"])[1:], "--alone")
         await live.until(lambda: live.app._units["a"].store.is_ready)
     assert image.read_bytes() == lab.disks["a"]
 
@@ -176,14 +178,15 @@ async def test_journal_of_a_lost_image_is_deleted_by_its_restore(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete an open image")
-async def test_restore_warns_while_the_server_has_the_deleted_image_open(tmp_path):
+async def test_restore_is_refused_while_the_server_has_the_deleted_image_open(tmp_path):
     lab = Lab(tmp_path)
     async with running(lab) as live:
         live.allowed_error = "disk_file_lost"
         await asyncio.to_thread(lab.back_up)
         (lab.directory / "a.img").unlink()
-        assert "still has the missing image" in await restore(lab, "--dry-run")
-    assert "still has the missing image" not in await restore(lab, "--dry-run")
+        refusal = await restore(lab, "--force", status=1)
+        await command(*shlex.split(refusal.partition("run: pyiscsi-target")[2]))
+        await restore(lab)
 
 
 @pytest.mark.slow

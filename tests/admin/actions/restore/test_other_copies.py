@@ -85,8 +85,10 @@ async def test_restore_uses_the_named_destination_and_warns_of_a_newer_copy(lab,
         await lab.run("disk", "detach", "a")
         lab.image.unlink()
     options = [how] if how == "--as-copy" else []
-    assert "newer copy" not in await lab.run("backups", "restore", nightly, "a", "--dry-run")
-    output = await lab.run("backups", "restore", lab.destination, "a", *options)
+    assert "newer copy" not in await lab.run(
+        "backups", "restore", nightly, "a", "--alone", "--dry-run"
+    )
+    output = await lab.run("backups", "restore", lab.destination, "a", "--alone", *options)
     assert f'Disk "a" has a newer copy in {nightly}' in output
     restored = load_config(lab.config).disks["a-copy" if options else "a"]
     assert (lab.directory / restored.path).read_bytes() == DATA
@@ -98,7 +100,7 @@ async def test_error_of_a_destination_without_the_disk_names_the_one_that_has_it
     async with lab.running():
         pass
     await lab.run("backup", lab.destination / "nightly")
-    output = await lab.run("backups", "restore", lab.destination, "a", status=2)
+    output = await lab.run("backups", "restore", lab.destination, "a", "--alone", status=2)
     assert f"is in {lab.destination / 'nightly'}, so specify that directory" in output
 
 
@@ -133,7 +135,9 @@ async def test_destination_that_hangs_does_not_prevent_a_restore(lab, monkeypatc
     monkeypatch.setattr(catalog, "RESPONSE_S", 0.05)
     with hanging_threads(catalog) as hang:
         monkeypatch.setattr(catalog.os, "listdir", hanging)
-        assert "nas is not responding" in await lab.run("backups", "restore", lab.destination, "a")
+        assert "nas is not responding" in await lab.run(
+            "backups", "restore", lab.destination, "a", "--alone"
+        )
 
 
 @pytest.mark.slow
@@ -161,7 +165,7 @@ async def test_recreated_disk_has_a_warning_until_its_remedy_restores_data_and_w
     lab.lose_everything()
     async with lab.running():
         assert f"specify {backup}" in await lab.run(
-            "backups", "restore", lab.destination, "a", status=1
+            "backups", "restore", lab.destination, "a", "--alone", status=1
         )
         await lab.run("backup", lab.destination)
     async with lab.running():
@@ -174,10 +178,10 @@ async def test_recreated_disk_has_a_warning_until_its_remedy_restores_data_and_w
         preview = await asyncio.to_thread(run, *only_identity, "--dry-run")
         assert "data will not be changed" in preview
         assert "retention will delete" in preview
-        output = await lab.run("backups", "restore", lab.destination, "a")
+        output = await lab.run("backups", "restore", lab.destination, "a", "--alone")
         assert f"{EARLIER} and path has the backup {backup}" in output
         assert lab.seed != seed
-        output = await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        output = await asyncio.to_thread(run, *shlex.split(alert["command"])[1:], "--alone")
         assert "will be overwritten" in output
         assert await lab.alerts() == [other]
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
@@ -190,7 +194,7 @@ async def test_failed_restore_does_not_give_the_empty_disk_the_old_wwn(lab):
     lab.lose_everything()
     (backup / "config.disks/a.img").unlink()
     async with lab.running():
-        await lab.run("backups", "restore", backup, "a", status=1)
+        await lab.run("backups", "restore", backup, "a", "--alone", status=1)
     assert lab.seed != seed
 
 
@@ -210,7 +214,7 @@ async def test_every_restore_names_the_earlier_disk_until_it_is_dismissed(lab, i
     empty.parent.mkdir()
     for words in (
         ("init", empty, "--empty"),
-        ("backups", "restore", lab.config, lab.destination, "a"),
+        ("backups", "restore", lab.config, lab.destination, "a", "--alone"),
         ("backups", "restore-server", empty, lab.destination, "--use=a=backup", "--use=b=backup"),
         ("restore", lab.destination, lab.directory.parent / "archive", "--as-copy"),
     ):
@@ -247,10 +251,10 @@ async def test_disks_come_online_one_by_one_after_their_paths_are_edited(lab, re
         lab.config.write_text(lab.config.read_text().replace('path = "', 'path = "new/'))
         if reloads_first:
             assert "cannot be opened yet" in await lab.run("reload", status=1)
-        await lab.run("backups", "restore", lab.destination, "a")
+        await lab.run("backups", "restore", lab.destination, "a", "--alone")
         (alert,) = await lab.alerts()
         assert str(lab.directory / "new/b.img") in alert["text"]
-        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:], "--alone")
         assert not live.app.disks_not_ready()
     assert (lab.directory / "new/a.img").read_bytes() == DATA
 
@@ -261,7 +265,9 @@ async def test_restore_does_not_overwrite_an_image_that_the_config_no_longer_nam
     async with lab.running():
         shutil.copy(lab.image, lab.directory / "moved.img")
         lab.config.write_text(lab.config.read_text().replace("a.img", "moved.img"))
-        assert "reload" in await lab.run("backups", "restore", lab.destination, "a", status=1)
+        assert "reload" in await lab.run(
+            "backups", "restore", lab.destination, "a", "--alone", status=1
+        )
 
 
 @pytest.mark.slow
@@ -271,7 +277,9 @@ async def test_forced_restore_does_not_fall_back_on_the_copy_of_an_earlier_disk(
     async with lab.running():
         await lab.run("backup", lab.destination)
     (lab.backups()[-1] / "config.disks/a.img").unlink()
-    output = await lab.run("backups", "restore", lab.destination, "a", "--force", status=1)
+    output = await lab.run(
+        "backups", "restore", lab.destination, "a", "--alone", "--force", status=1
+    )
     assert "is intact" in output
 
 
@@ -292,7 +300,7 @@ async def test_forced_restore_of_an_earlier_disk_keeps_the_current_wwn(lab):
     lab.lose_everything()
     async with lab.running():
         assert "keeps its current WWN" in await lab.run(
-            "backups", "restore", backup, "a", "--force"
+            "backups", "restore", backup, "a", "--alone", "--force"
         )
     assert lab.image.read_bytes() == DATA
     assert lab.seed != seed
@@ -306,7 +314,9 @@ async def test_web_ui_restores_an_earlier_disk_only_from_the_backup_that_was_cho
     context = ActionContext(lab.config, from_web_ui=True)
 
     def restore(folder, **options):
-        RestoreDisk(folder=str(folder), disk="a", **options).for_web_ui(context).run(context)
+        RestoreDisk(folder=str(folder), disk="a", alone=True, **options).for_web_ui(context).run(
+            context
+        )
 
     async with lab.running() as live:
         await live.log_in()
@@ -356,7 +366,7 @@ async def test_blank_backup_is_never_offered_in_place_of_the_real_disk(lab):
         assert (alert["kind"], alert["disk"]) == ("disk_recreated", "b")
         assert [action["arguments"].get("as_copy") for action in alert["actions"]] == [True, None]
         for disk in ("a", "b"):
-            output = await lab.run("backups", "restore", blank, disk, status=1)
+            output = await lab.run("backups", "restore", blank, disk, "--alone", status=1)
             assert "--as-copy" in output
             assert "--force" not in output
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
@@ -381,15 +391,15 @@ async def test_remedy_for_an_unknown_beginning_adds_a_disk_and_changes_no_other(
     blank = await serve_blank_disks_for_a_night(lab)
     change_record(lab, "a", lambda record: record.without("began_s"))
     context = ActionContext(lab.config, from_web_ui=True, dry_run=True)
-    overwrite = RestoreDisk(folder=str(blank), disk="a")
+    overwrite = RestoreDisk(folder=str(blank), disk="a", alone=True)
     async with lab.running():
         with pytest.raises(ExpectedError, match="separate disk"):  # not "Continue anyway"
             await asyncio.to_thread(overwrite.run, context)
-        output = await lab.run("backups", "restore", lab.backups()[0], "a", "--dry-run")
+        output = await lab.run("backups", "restore", lab.backups()[0], "a", "--alone", "--dry-run")
         assert f"{blank}, from" in output
         assert "from its directory" not in output
         (alert,) = await lab.alerts()
-        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:], "--alone")
     assert "a-copy" in load_config(lab.config).disks
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
 
@@ -420,7 +430,7 @@ async def test_lost_image_mentions_only_the_absent_destination_with_a_newer_back
     lab.image.unlink()
     async with lab.running():
         (alert,) = await lab.alerts()
-        output = await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        output = await asyncio.to_thread(run, *shlex.split(alert["command"])[1:], "--alone")
     for text in (alert["text"], output):
         assert str(local) in text
         assert str(newer) in text
@@ -437,7 +447,9 @@ async def test_absent_destination_is_mentioned_if_no_copy_is_available(lab, tmp_
     async with lab.running():
         (alert,) = await lab.alerts()
     assert str(usb) in alert["text"]
-    assert str(usb) in await lab.run("backups", "restore", lab.destination, "a", status=2)
+    assert str(usb) in await lab.run(
+        "backups", "restore", lab.destination, "a", "--alone", status=2
+    )
     assert str(usb) in await lab.run("backups", "restore-identity", status=2)
     assert f"{usb}: no backups are available" in await lab.run("backups", "list")
 

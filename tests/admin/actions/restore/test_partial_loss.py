@@ -28,6 +28,8 @@ from tests.support.storage.images import MIB
 from tests.support.storage.losses import NEW, EmptySetup, Loss
 from tests.support.system.capabilities import CREATION_TIMES, needs
 
+NEWEST = "--copies", "newest"
+
 
 @pytest.fixture
 def lab(tmp_path):
@@ -102,7 +104,7 @@ def test_fenced_key_never_returns_to_a_newer_image(lab, loses_state, keys):
         asyncio.run(register(2))
     lab.lose("b", state=loses_state)
     with lab.serving():
-        lab.recover()
+        lab.recover(*NEWEST)
     assert {disk: lab.keys(disk) for disk in "ab"} == keys
 
 
@@ -115,11 +117,12 @@ def test_surviving_state_keeps_a_later_rename(lab):
     assert seeds_of(StateReader(lab.state_dir))["c"] == lab.seeds["a"]
 
 
-@pytest.mark.slow
-def test_lost_drive_is_restored_next_to_a_surviving_one(lab):
+def test_lost_drive_is_restored_next_to_a_surviving_one_only_on_request(lab):
     lab.change("a", "b")
     lab.lose("b")
-    assert "--copies same-time" in lab.recover()
+    assert "--copies same-time" in lab.recover(status=2)
+    assert not lab.paths()
+    lab.recover(*NEWEST)
     assert (lab.paths(), lab.data()) == (lab.images, {**lab.disks, "b": lab.backed_up["b"]})
 
 
@@ -153,11 +156,11 @@ def test_web_ui_offers_only_the_choices_that_work_for_an_image_outside(lab, use)
 def test_unserved_copies_without_a_receipt_are_reported_and_unchanged(lab):
     lab.lose("a")
     empty = lab.config.read_bytes()
-    assert "never served" not in lab.recover()
+    assert "never served" not in lab.recover(*NEWEST)
     lab.config.write_bytes(empty)  # as if it had not been saved
     leftover = lab.images["a"].stat()
     for options in (["--dry-run"], []):
-        assert f"never served: {lab.images['a']}." in lab.recover(*options)
+        assert f"never served: {lab.images['a']}." in lab.recover(*options, *NEWEST)
     assert (lab.data(), lab.images["a"].stat().st_mtime_ns) == (lab.disks, leftover.st_mtime_ns)
 
 
@@ -185,7 +188,7 @@ def test_doubtful_image_needs_a_decision_and_is_never_overwritten(lab, harm, use
     refusal = lab.recover(status=2)
     assert ("--use a=image" in refusal, "--use a=backup" in refusal) == (True, True)
     assert "--use b=" not in refusal
-    lab.recover("--use", f"a={use}")
+    lab.recover("--use", f"a={use}", *NEWEST)
     assert lab.data()["a"] == (survivor if use == "image" else lab.backed_up["a"])
     assert lab.images["a"].read_bytes() == survivor
 
@@ -274,8 +277,8 @@ def test_newer_copy_in_another_destination_needs_a_decision(lab, is_inside):
     run("backup", lab.config, other)
     lab.lose("b", state=is_inside)
     assert str(other) in lab.recover(status=2)
-    assert str(other) in lab.recover("--use", "b=backup", "--dry-run")
-    lab.recover(folder=other)
+    assert str(other) in lab.recover("--use", "b=backup", "--dry-run", *NEWEST)
+    lab.recover(*NEWEST, folder=other)
     assert lab.data() == lab.disks
 
 
@@ -333,10 +336,10 @@ def test_only_a_newer_image_that_is_large_enough_needs_a_decision(lab):
         (drive / name).write_bytes(lab.disks["a"])
     roll_back(drive / "old.img")
     shutil.copytree(lab.destination, drive / "mirror", copy_function=shutil.copy)
-    lab.recover("--dry-run")
+    lab.recover("--dry-run", *NEWEST)
     (drive / "unknown").write_bytes(lab.disks["a"])
     assert f"--use a={drive / 'unknown'}" in lab.recover(status=2)
-    lab.recover("--use", f"a={drive / 'unknown'}")
+    lab.recover("--use", f"a={drive / 'unknown'}", *NEWEST)
     assert lab.paths() == {**lab.images, "a": drive / "unknown"}
 
 
@@ -353,10 +356,10 @@ def test_search_reports_where_it_may_have_missed_an_image(lab, tmp_path, monkeyp
     lab.lose("a")
     (lab.drives["b"] / "1/2/3/4").mkdir(parents=True)
     (lab.drives["a"] / "loop").symlink_to(".")
-    assert "surviving images" not in lab.recover("--dry-run")
+    assert "surviving images" not in lab.recover("--dry-run", *NEWEST)
     (lab.drives["a"] / "link").symlink_to(tmp_path)
     monkeypatch.setattr(search, "MAX_ENTRIES", 2)
-    output = lab.recover()
+    output = lab.recover(*NEWEST)
     assert f"below {lab.drives['b']} stopped" in output
     assert str(lab.drives["a"] / "link") in output
     assert lab.paths() == lab.images

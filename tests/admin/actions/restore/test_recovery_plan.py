@@ -21,6 +21,7 @@ from pyiscsi_target.storage.images.children import create_child
 from tests.support.storage.images import MIB
 
 RAW, VHDX = ImageFormat.RAW, ImageFormat.VHDX
+NEEDS_SWITCH = 'damaged and incomplete disks are restored only with "Restore what remains"'
 NEEDS_OPTION = "damaged and incomplete disks are restored only with --damaged"
 
 
@@ -37,6 +38,9 @@ class InspectorByName:
         name = copy.backup.path.name
         return [name] if name in ("damaged", "lost") else []
 
+    def read(self, copy):
+        return SimpleNamespace(is_intact=True)  # all of its data is salvaged
+
     def is_lost(self, copy):
         return copy.backup.path.name == "lost"
 
@@ -48,7 +52,7 @@ class InspectorByName:
         (["lost", "damaged", "good", "older"], "--damaged", "good", ["lost", "damaged"], []),
         (["recorded", "good"], "", "recorded", [], []),
         (["recorded", "good"], "web", "good", ["recorded"], []),
-        (["damaged", "recorded"], "web", "recorded", ["damaged"], []),
+        (["damaged", "recorded"], "web", None, [], ["damaged", NEEDS_SWITCH]),
         (["lost", "damaged"], "", None, [], ["lost", NEEDS_OPTION]),
         (["lost", "damaged"], "--damaged", "damaged", ["lost"], ["damaged"]),
         (["lost"], "--damaged", None, [], ["lost"]),

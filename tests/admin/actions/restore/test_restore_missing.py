@@ -40,7 +40,9 @@ def empty(tmp_path):
 
 
 def restore(lab, disk, *options, status=0):
-    return run("backups", "restore", lab.config, lab.destination, disk, *options, status=status)
+    return run(
+        "backups", "restore", lab.config, lab.destination, disk, "--alone", *options, status=status
+    )
 
 
 def lose_images(lab):
