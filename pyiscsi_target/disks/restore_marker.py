@@ -81,15 +81,14 @@ class RestoreMarker:
             undo.pop_all()
 
     def clear(self) -> None:
-        """Remove the marker, because all of the disk's content has been replaced.
-
-        If a running command restores other disks too, the marker stays until that command ends.
-        """
-        if not note_written(self._file.parent, self._disk) and self.exists():
+        """Remove the marker after the disk's restore, unless other disks belong to that restore."""
+        if not note_written(self._file.parent, self._disk):
             self.remove()
 
     def remove(self) -> None:
-        """Remove the marker, whatever the disk's stage."""
+        """Remove the marker, because the disk may be served as it is."""
+        if not (self.exists() or os.path.exists(self._file)):
+            return
         with self._errors():
             restore_id = _read(self._file).get("id")
             _delete(self._file)
@@ -138,7 +137,7 @@ class RestoreMarker:
             store = await open_unchecked()
             try:
                 if await first_data(store, 0, store.size_bytes) is None:
-                    await run_in_thread(self.clear)
+                    await run_in_thread(self.remove)
                     return store
                 # Mark the new file, so that later attempts do not search it for data again.
                 await run_in_thread(self.set)
@@ -224,13 +223,13 @@ def _is_running(marker: Path) -> bool:
 
 
 def note_written(state_dir: Path, disk: str) -> bool:
-    """Record that a disk has its new content, if a running command restores it with others.
+    """Record that a disk has its new content, if it is being restored together with others.
 
     Returns whether that is so, in which case the marker must stay. Raises StorageError.
     """
     file = _marker_file(state_dir, disk)
     content = _read(file)
-    if not _is_running(file) or len(content["arguments"]["disk"]) == 1:
+    if not content.get("arguments") or len(content["arguments"]["disk"]) == 1:
         return False
     try:
         _write(file, content | {"stage": Stage.WRITTEN})

@@ -6,6 +6,7 @@ from pyiscsi_target.admin.jobs import snapshot_job
 from pyiscsi_target.backup import needed_files
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
 from pyiscsi_target.state.store import StateError
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import change, succeeds
@@ -24,14 +25,12 @@ class Site:
 
     def serving(self):
         folders = [str(self.directory), str(self.vault)]
-        jobs = {"auto": {"disks": [*DISKS], "keep": 1}}
-        config = config_of(
-            self.directory, disks=DISKS, server={"parent_folders": folders}, snapshot_jobs=jobs
-        )
+        config = config_of(self.directory, disks=DISKS, server={"parent_folders": folders})
         return serving(config, self.directory)
 
     async def run_job(self):
-        config = load_config(self.file)
+        jobs = {"auto": SnapshotJobConfig(disks=tuple(DISKS), keep=1)}
+        config = load_config(self.file).model_copy(update={"snapshot_jobs": jobs})
         return await snapshot_job.run_snapshot_job("auto", config, self.file, lambda report: None)
 
     async def back_up(self, keep=1):

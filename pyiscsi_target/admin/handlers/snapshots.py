@@ -340,7 +340,7 @@ class _ServedImages:
             step(locks)
             if not keeps_content:
                 self._replaced.append(disk)
-                RestoreMarker(served.backend).clear()  # any partly restored content is gone
+                RestoreMarker(served.backend).remove()  # any partly restored content is gone
 
         before_bytes = self.size_bytes(disk)
         if self._ping is not None:

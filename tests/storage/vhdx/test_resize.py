@@ -7,7 +7,6 @@ import pytest
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import ImageFormat
-from pyiscsi_target.storage.images.inspect import describe_chain
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.format import BlockState
 from tests.support.storage.images import GIB, MIB
@@ -230,5 +229,8 @@ async def test_an_expanded_fixed_disk_has_all_of_its_blocks(tmp_path):
     create_image(path, NewImage(ImageFormat.VHDX, ImageKind.FIXED, 2 * MIB, MIB))
     async with open_image(path, read_only=False) as disk:
         await disk.resize(4 * MIB)
-    async with open_image(path, read_only=True) as disk:
-        assert describe_chain(disk)[0].allocated_bytes == 4 * MIB
+    file_bytes = path.stat().st_size
+    async with open_image(path, read_only=False) as disk:
+        assert await disk.findings() == []
+        await disk.write(2 * MIB, [memoryview(b"x" * 2 * MIB)])
+    assert path.stat().st_size == file_bytes

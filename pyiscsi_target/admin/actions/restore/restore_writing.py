@@ -142,14 +142,15 @@ def marked(context: ActionContext, plans: Sequence[RestorePlan], again: Json) ->
 
     `again` has the arguments that repeat the restore. See `disks.restore_marker`.
     """
-    is_group = len(again["disk"]) > 1
-    # A single disk that gets a new image changes atomically.
-    disks = [plan.disk.name for plan in plans if is_group or plan.way is Way.OVERWRITE]
+    config = context.load()
+    state_dir = config.server.state_dir
+    disks = [plan.disk.name for plan in plans]
+    if len(again["disk"]) == 1 and plans and plans[0].way is not Way.OVERWRITE:
+        # A single new image appears atomically, so only an earlier restore's marker matters.
+        disks = [disk for disk in disks if has_marker(state_dir, disk)]
     if not disks:
         yield
         return
-    config = context.load()
-    state_dir = config.server.state_dir
     # Ignore an unusable state directory, because no server could start with it either.
     with suppress(StateError):
         recreate_state_dir(config, context.file)

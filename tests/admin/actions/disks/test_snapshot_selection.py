@@ -87,7 +87,7 @@ async def test_keeping_a_jobs_snapshot_covers_all_disks_that_have_it(config):
         return [read_label(config.parent / f"{disk}@night.img") for disk in ("quorum", "data")]
 
     await change(config, "disk", "change-snapshot", "night", "data", "--keep", "--description=x")
-    assert [(label.job, label.description) for label in labels()] == [(None, None), (None, "x")]
+    assert [(label.job, label.description) for label in labels()] == [("", ""), ("", "x")]
     await change(config, "disk", "change-snapshot", "night", "quorum", "--expire")
     assert [label.job for label in labels()] == ["nightly", "nightly"]
 

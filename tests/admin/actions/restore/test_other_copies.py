@@ -280,7 +280,7 @@ async def test_forced_restore_does_not_fall_back_on_the_copy_of_an_earlier_disk(
     output = await lab.run(
         "backups", "restore", lab.destination, "a", "--alone", "--force", status=1
     )
-    assert "is intact" in output
+    assert "No other backup" in output
 
 
 @pytest.mark.slow

@@ -136,7 +136,7 @@ def test_each_lun_map_is_a_group_of_writable_disks(tmp_path):
 def test_refusal_of_one_disk_prints_commands_that_work(tmp_path, source):
     lab = Database(tmp_path)
     lab.back_up()
-    lab.run("disk", "snapshot", "monday")
+    lab.run("disk", "snapshot", "monday", *DISKS)
     lab.live_through("tuesday")
     words = ("backups", "restore", lab.destination)
     if source == "snapshot":
@@ -317,7 +317,8 @@ async def test_backups_and_snapshots_wait_for_the_last_disk(lab, monkeypatch):
             may_continue.set()
         await asyncio.gather(restore, backup)
         assert "being restored" not in str((await job).errors)
-    assert {content.split()[1] for content in lab.restored().values()} == {b"monday"}
+    contents = (await asyncio.to_thread(lab.restored)).values()
+    assert {content.split()[1] for content in contents} == {b"monday"}
 
 
 async def run_job(lab):
@@ -383,10 +384,10 @@ def test_damage_is_reported_for_every_backup_that_shares_it_until_they_are_delet
 
 @pytest.mark.slow
 async def test_recovery_in_the_web_ui_leaves_out_a_disk_whose_copies_are_all_damaged(lab):
-    lab.back_up()
+    await asyncio.to_thread(lab.back_up)
     for backup, day in zip(lab.backups(), ("monday", "tuesday"), strict=True):
         lab.damage(backup, f"data {day}")
-    lab.run("backups", "verify", lab.destination, status=1)
+    await asyncio.to_thread(lab.run, "backups", "verify", lab.destination, status=1)
     (empty := lab.directory.parent / "empty").mkdir()
     for disk in DISKS:
         lab.image(disk).unlink()
