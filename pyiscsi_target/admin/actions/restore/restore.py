@@ -25,8 +25,8 @@ from ..configs import require_disk
 from ..context import ActionContext, Outcome
 from ..disks.new_disk import fresh_name
 from ..disks.snapshots import Disks
+from ..disks.together import Alone, repeated, split_refusal
 from ..locks import POINT_IN_TIME, Lock, disk_lock
-from ..together import Alone, repeated, split_refusal
 from .identity_match import IdentityMatch
 from .recovery import source_lock
 from .restore_existing import check_existing, plan_existing, preview_existing

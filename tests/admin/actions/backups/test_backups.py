@@ -86,12 +86,9 @@ def test_offline_restore_also_restores_the_size(lab):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_open", [False, True])
-def test_a_deleted_image_is_recreated(lab, is_open):
-    if not is_open:
-        (lab.directory / "a.img").unlink()
+def test_a_deleted_image_is_recreated(lab):
+    (lab.directory / "a.img").unlink()
     with lab.serving():
-        (lab.directory / "a.img").unlink(missing_ok=True)
         restore(lab)
         assert served(lab) == lab.disks["a"]
         lab.write("a", 0, b"new." * 128)

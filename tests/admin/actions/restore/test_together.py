@@ -168,7 +168,7 @@ def test_refusal_offers_only_alone_if_another_disk_lacks_the_copy(lab):
 
 def test_refusal_advises_a_backup_if_no_snapshot_is_possible(lab, monkeypatch):
     monkeypatch.setattr(
-        "pyiscsi_target.admin.actions.together.images_supporting_snapshots", lambda *_: {}
+        "pyiscsi_target.admin.actions.disks.together.images_supporting_snapshots", lambda *_: {}
     )
     refusal = lab.restore("data", status=2)
     assert "another destination" in refusal
@@ -318,7 +318,7 @@ async def test_backups_and_snapshots_wait_for_the_last_disk(lab, monkeypatch):
         await asyncio.gather(restore, backup)
         assert "being restored" not in str((await job).errors)
     contents = (await asyncio.to_thread(lab.restored)).values()
-    assert {content.split()[1] for content in contents} == {b"monday"}
+    assert {bytes(content.split()[1]) for content in contents} == {b"monday"}
 
 
 async def run_job(lab):

@@ -5,15 +5,15 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ...config.model import Config
-from ...storage.images.snapshots import list_snapshots
-from ...util.errors import ExpectedError, Undecided
-from ...util.remedy import Remedy
-from ..control.requests import describe_disks
-from .action import Action
-from .context import ActionContext
-from .disks.new_disk import fresh_name
-from .disks.snapshot_selection import images_supporting_snapshots
+from ....config.model import Config
+from ....storage.images.snapshots import list_snapshots
+from ....util.errors import ExpectedError, Undecided
+from ....util.remedy import Remedy
+from ...control.requests import describe_disks
+from ..action import Action
+from ..context import ActionContext
+from .new_disk import fresh_name
+from .snapshot_selection import images_supporting_snapshots
 
 Alone = Annotated[
     bool, Field(description="Restore only these disks, although their target has other ones.")
