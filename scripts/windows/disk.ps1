@@ -128,7 +128,7 @@ $diskSteps = @(
             $later = Join-Path $lab.Drive 'later.txt'
             'written after the snapshot' | Set-Content $later
             Close-Volume $lab
-            $null = Invoke-Target $lab @('disk', 'restore', 'before', 'data', '--config', 'proof.toml', '--force')
+            $null = Invoke-Target $lab @('disk', 'restore', 'before', 'data', '--alone', '--config', 'proof.toml', '--force')
             Open-Volume $lab
             if (Test-Path $later) { throw 'A file that was written after the snapshot is still there' }
             Compare-Data $lab 'data.bin' $lab.Hash

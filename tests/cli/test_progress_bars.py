@@ -99,7 +99,7 @@ def test_backup_verification_and_restores_advance_steadily(lab, bars, backup_for
     assert_steady(bars.pop("backing up"))
     run("backups", "verify", lab.destination)
     assert_steady(bars.pop("verifying"))
-    run("backups", "restore", lab.destination, "a")
+    run("backups", "restore", lab.destination, "a", "--alone")
     assert_steady(bars.pop("verifying"))
     assert_steady(bars.pop("restoring"))
     run("restore", lab.destination, lab.directory.parent / "new", "--yes")

@@ -12,7 +12,7 @@ from pyiscsi_target.disks.identity.document import changing_records
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.images import orphans
-from pyiscsi_target.storage.images.children import descends_from
+from pyiscsi_target.storage.images.children import create_child, descends_from
 from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, serving
@@ -126,7 +126,7 @@ async def test_disk_that_was_removed_while_the_server_was_stopped_is_checked(tmp
 async def test_parent_that_is_already_served_writable_still_starts(tmp_path, event):
     disks, _ = await served_golden_image(tmp_path)
     parent = tmp_path / "data.vhdx"
-    done("create", tmp_path / "child.vhdx", "--parent", parent)
+    create_child(tmp_path / "child.vhdx", parent)
     if event == "copied":
         os.replace(shutil.copy(parent, tmp_path / "copy"), parent)
     elif event == "recorded without its image":

@@ -231,7 +231,7 @@ async def test_documented_start_leads_to_a_finished_lab(lab):
         serve = refusal.stderr.partition("run: pyiscsi-target ")[2]
     lab.serve(serve)
     lab.require_data(5)
-    await lab.run("backups restore ../backups data", 'other disks of the same target: .*"logs"')
+    await lab.run("backups restore ../backups data --alone")
     lab.require_data(4)
     lab.require_data(2, LOGS_LUN, "2047M")
     await lab.require_denied("stranger")

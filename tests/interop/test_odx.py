@@ -61,8 +61,8 @@ async def test_revert_and_restore_revoke_tokens(tmp_path):
         await change(file, "disk", "snapshot", "monday", "two")
         await change(file, "backup", backups)
         for words in (
-            ("disk", "restore", "monday", "two", "--force"),
-            ("backups", "restore", backups, "two", "--force"),
+            ("disk", "restore", "monday", "two", "--force", "--alone"),
+            ("backups", "restore", backups, "two", "--force", "--alone"),
             ("disk", "resize", "two", "16MiB"),
         ):
             await session.ready(1)

@@ -46,7 +46,7 @@ COMMANDS = (
     ("reservations", f"config.toml --purge {NODES[1]}"),
     ("disk snapshot", "before image --config config.toml"),
     ("disk snapshots", "image --config config.toml"),
-    ("disk restore", "before image --force --config config.toml"),
+    ("disk restore", "before image --force --alone --config config.toml"),
     ("disk delete-snapshot", "before image --config config.toml"),
     ("disk create", "other.vhdx --size 64MiB"),
     ("disk info", "other.vhdx"),

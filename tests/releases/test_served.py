@@ -50,7 +50,16 @@ async def test_snapshot_of_a_release_restores_its_reservations(tmp_path):
     config = tmp_path / "config.toml"
     async with serving(load_config(config), tmp_path):
         await asyncio.to_thread(run, "reservations", config, "--purge", NODES[1])
-    restore = "disk", "restore", "before", "vhdx", "--with-reservations", "--config", config
+    restore = (
+        "disk",
+        "restore",
+        "before",
+        "vhdx",
+        "--with-reservations",
+        "--alone",
+        "--config",
+        config,
+    )
     await asyncio.to_thread(run, *restore)
     async with serving(load_config(config), tmp_path) as live:
         now = await look(_portals(live))

@@ -182,7 +182,7 @@ async def test_snapshot_commands_change_nothing_while_a_file_is_being_read():
 
         with reading("data@one.vhdx", SHARE_READ), reading("data@two.vhdx", SHARE_READ):
             await disk_command("snapshot", "three", "data")
-            await disk_command("restore", "three", "data", "--force")
+            await disk_command("restore", "three", "data", "--alone", "--force")
         with reading("data.vhdx"), reading("raw.img"):
             await disk_command("resize", "data", "16MiB")
             await disk_command("clone", "data", "copy")
@@ -196,7 +196,9 @@ async def test_snapshot_commands_wait_for_a_virus_scanner(clock):
         await first_block(then=OLD)
         for command in ("snapshot", "restore", "delete-snapshot"):
             scan("data.vhdx", clock, SHARE_READ_WRITE)
-            await disk_command(command, "one", "data", *["--force"] * (command == "restore"))
+            await disk_command(
+                command, "one", "data", *["--force", "--alone"] * (command == "restore")
+            )
             assert await first_block() == OLD
     assert images() == {"data.vhdx": True, "raw.img": True}
 
@@ -219,7 +221,7 @@ async def test_disk_stays_online_if_a_reader_arrives_during_a_snapshot(monkeypat
         _winapi.CloseHandle(handles[0])
         await disk_command("snapshot", "one", "data")
         assert await first_block(then=OLD) == NEW
-        await disk_command("restore", "one", "data", "--force")
+        await disk_command("restore", "one", "data", "--alone", "--force")
         assert await first_block() == NEW
 
 
@@ -319,7 +321,7 @@ async def test_readers_delay_pruning_but_not_restoring_from_a_backup():
         await run("backups", "verify", "backups")
         await first_block(then=NEW)
         with reading("data.vhdx"):
-            await run("backups", "restore", "backups", "data", "--config", "lab.toml")
+            await run("backups", "restore", "backups", "data", "--alone", "--config", "lab.toml")
         assert await first_block() == OLD
 
 

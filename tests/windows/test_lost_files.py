@@ -65,9 +65,8 @@ def test_disk_that_has_lost_files_is_rescued_or_restored(windows, run, tmp_path)
 
         snapshot.unlink()
         run("backup", config, backups)
-        run("backups", "restore", config, backups, "data")
-        assert alerts() == []
         run("stop", config)
+    run("backups", "restore", config, backups, "data")
     assert not snapshot.exists()
     with serving(windows, config) as (_, portal):
         assert asyncio.run(read(portal)) == DATA

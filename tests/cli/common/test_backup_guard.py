@@ -184,7 +184,7 @@ def test_served_copy_keeps_its_writes_resizes_and_snapshots(tmp_path):
         run("disk", "resize", "a", "8MiB", "--config", config)
         run("disk", "snapshot", "one", "a", "--config", config)
     with lab.serving():
-        run("disk", "restore", "one", "a", "--config", config)
+        run("disk", "restore", "one", "a", "--alone", "--config", config)
     image = lab.directory / "config.disks/a.img"
     assert image.read_bytes().startswith(b"x" * 512)
     assert os.path.getsize(image) == 8 << 20

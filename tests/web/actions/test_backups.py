@@ -121,7 +121,10 @@ async def test_restore_fails_instead_of_using_an_older_backup_than_the_preview(p
     damage(next(newest.rglob("data.img")), NEW)
     status, _ = await apply(page, "restore-disk", folder=str(page.folder), disk="data")
     assert (status, await content(page)) == (400, (NEW, NEW))
-    await apply(page, "restore-disk", folder=str(page.folder), disk="data")  # the damage is known
+    request = {"action": "restore-disk", "folder": str(page.folder), "disk": "data"}
+    _, refusal = await page.ask(body=request)  # the damage is known
+    (older,) = refusal["actions"]
+    await apply(page, older["action"], **older["arguments"])
     assert await content(page) == (OLD, OLD)
 
 

@@ -63,19 +63,22 @@ async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser
         assert not load_config(lab.config).backup_jobs
 
 
-async def test_restore_requires_a_choice_among_several_disks(lab, browser):
+async def test_restore_selects_the_whole_group_and_refuses_a_part_of_it(lab, browser):
     await asyncio.to_thread(run, "disk", "add", lab.config, "log", "1MiB")
     await asyncio.to_thread(run, "backup", lab.config, lab.destination)
     async with open_page(browser, lab.url) as page:
         await go_to(page, "Backups")
         await press(page, "Restore")
         dialog = page.get_by_role("dialog")
+        await expect(dialog.get_by_role("checkbox", checked=True)).to_have_count(2)
+        await dialog.get_by_role("checkbox", name="data").uncheck()
         await press(dialog, "Continue")
-        await dialog.locator("select:invalid").select_option("log")
+        await expect(dialog.get_by_role("alert")).to_contain_text('Restoring disk "data" too')
+        await press(dialog, "Restore together")
         await press(dialog, "Continue")
-        await expect(dialog.locator(".changes").first).to_contain_text('"log"')
-        await press(dialog, "Back")
-        await expect(dialog.get_by_label("Disk", exact=True)).to_have_value("log")
+        await press(dialog, "Restore")
+        for disk in ("data", "log"):
+            await expect(dialog).to_contain_text(f'Restored disk "{disk}"')
 
 
 @pytest.mark.exhaustive

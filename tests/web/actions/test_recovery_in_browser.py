@@ -78,6 +78,7 @@ async def test_doubts_are_settled_in_the_form_and_old_jobs_outlast_a_backup(tmp_
         assert not await accessibility_violations(page)
         await dialog.get_by_label('Data of disk "a"').select_option(label="Existing image")
         await dialog.get_by_label('Directory of disk "b"').select_option(f"b={lab.drives['a']}")
+        await dialog.get_by_label("from different times").select_option("newest")
         await complete(page, {})
         assert lab.paths() == {"a": lab.images["a"], "b": lab.drives["a"] / "b.img"}
         await asyncio.to_thread(lab.back_up)

@@ -63,9 +63,9 @@ def split_refusal(
             else:
                 lines.append("To save that data first, back it up to another destination.")
         group = [*disks, *others]
-        whole = repeated(action, context, f"Restore all {len(group)} disks", disk=group)
+        whole = repeated(action, context, "Restore together", disk=group)
         offer("To restore the disks together", whole)
-    alone = repeated(action, context, f"Restore only {named}", alone=True)
+    alone = repeated(action, context, "Restore alone", alone=True)
     offer(f"To restore only {named}", alone)
     error = Undecided(*lines)
     for remedy in remedies:
