@@ -45,7 +45,7 @@ def test_a_script_can_set_up_a_server_from_the_results_alone(tmp_path):
     check("disk create logs.vhdx --size 4MiB", path=image, format="vhdx", size_bytes=4 * MIB)
     check("disk attach logs.vhdx --target sql", disk="logs", path=image, target=target, lun=1)
     check("disk resize logs 8MiB", disk="logs", size_bytes=8 * MIB, before_bytes=4 * MIB)
-    for command in ("snapshot", "restore", "delete-snapshot"):
+    for command in ("snapshot", "restore --alone", "delete-snapshot"):
         check(f"disk {command} monday logs", snapshot="monday", disks=["logs"])
     check("disk compact logs", path=image, file_bytes=Path(image).stat().st_size)
     check("disk repair logs", path=image, repaired=[], sound=True)

@@ -250,8 +250,8 @@ def test_disk_in_a_drives_root_is_granted_without_the_rest_of_the_drive(machine,
     assert SERVICE not in sddl_of(root / "private") + sddl_of(root / "other.vhdx")
 
     # An administrator's offline commands replace the image with a new file.
-    for command in ("snapshot", "restore"):
-        machine.json("disk", command, "monday", "quorum", "--config", machine.config)
+    for command in (["snapshot"], ["restore", "--alone"]):
+        machine.json("disk", *command, "monday", "quorum", "--config", machine.config)
         assert all(can(SERVICE, MODIFY, file) for file in root.glob("quorum*"))
     machine.json("schedule", "add", machine.config, "nightly", root, status=1)
     assert not can(SERVICE, Access.DELETE, root)
