@@ -45,8 +45,8 @@ class ConfiguredFiles:
 
     Only jobs respect them, so that the user can delete a parent whose child is gone for good.
     """
-    foreign_children: dict[Path, User] = field(default_factory=dict)
-    """The files that another disk's chain begins on, even if that disk cannot be examined."""
+    base_images: dict[Path, User] = field(default_factory=dict)
+    """The nearest parent of each disk that is not its own snapshot, even if the disk is absent."""
     responsive_disks: set[str] = field(default_factory=set)
     """The disks of the config that have an image file, except those with a file that hangs."""
     is_state_readable: bool = True
@@ -89,7 +89,7 @@ def configured_files(config: Config, base_dir: Path, inform: Inform) -> Configur
             add_parents(image, parents, user)
             add_recorded(image, parents_of_absent(image, detachment), user)
         elif image == config.disks[user.disk].differencing_of:
-            found.foreign_children[Path(os.path.realpath(image))] = user
+            found.base_images[Path(os.path.realpath(image))] = user
 
     def add_recorded(image: Path, parents: Sequence[Path], user: User) -> None:
         for parent in parents:
@@ -100,7 +100,7 @@ def configured_files(config: Config, base_dir: Path, inform: Inform) -> Configur
         """Record the first parent that is not one of the image's own snapshots."""
         for parent in parents:
             if not snapshot_name(image, parent.name):
-                found.foreign_children[Path(os.path.realpath(parent))] = user
+                found.base_images[Path(os.path.realpath(parent))] = user
                 return
 
     images = [*_known_images(config, base_dir, records)]
@@ -121,7 +121,12 @@ def configured_files(config: Config, base_dir: Path, inform: Inform) -> Configur
     hung_disks = {user.disk for image, user in images if image.parent in hung}
     found.responsive_disks = disks - hung_disks
     # Copy the dicts, because a thread that was stuck may still add to them.
-    return replace(found, users=found.users.copy(), absent_users=found.absent_users.copy())
+    return replace(
+        found,
+        users=found.users.copy(),
+        absent_users=found.absent_users.copy(),
+        base_images=found.base_images.copy(),
+    )
 
 
 def _known_images(config: Config, base_dir: Path, records: Records) -> Iterator[tuple[Path, User]]:

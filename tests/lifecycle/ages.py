@@ -50,7 +50,7 @@ async def age(life: Simulation, seed: int) -> None:
     await life.succeed("add-snapshot-job", **job, disks=["data"], keep=2)
     await life.succeed("snapshot", snapshot="tuesday", disks=["data", others[0]])
     await work()
-    await life.succeed("restore", snapshot="monday", disks=["data"], force=True)
+    await life.succeed("restore", alone=True, snapshot="monday", disks=["data"], force=True)
     for _ in range(2):
         await back_up()
         await life.succeed("run-backup-job", name="regular")

@@ -11,6 +11,7 @@ from tests.lifecycle.simulation import Simulation
 WARM_UP, ROUNDS = 3, 4
 # The growth that is tolerated in one round. The histories of events and backups are bounded.
 _TOLERANCE = {"file bytes": MIB // 8, "state bytes": 60, "memory blocks": 900, "descriptors": 0.9}
+from tests.lifecycle.values import TARGET
 
 
 async def snapshots(life: Simulation, number: int) -> None:
@@ -41,7 +42,7 @@ async def trims(life: Simulation, number: int) -> None:
 
 
 async def disks(life: Simulation, number: int) -> None:
-    await life.succeed("clone", disk="quorum", name="copy")
+    await life.succeed("clone", disk="quorum", name="copy", target=TARGET)
     await events.reserve(life, "copy")
     await life.succeed("detach", disk="copy", force=True)
     await life.succeed("delete-image", name="copy", confirm="copy")

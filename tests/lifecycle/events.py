@@ -131,7 +131,7 @@ async def reuse_flat_disk(life: Simulation, image_format: str) -> None:
     fields = {"size": "4MiB", "format": image_format, "kind": "fixed", "target": TARGET}
     await life.succeed("create-disk", name=name, **fields)
     await write(life, name, 0, 7)
-    await life.succeed("clone", disk=name, name=f"{name}-copy")
+    await life.succeed("clone", disk=name, name=f"{name}-copy", target=TARGET)
     path = life.view.disks[name]["path"]
     await life.succeed("detach", disk=name, force=True)
     await life.succeed("attach", disk=path, target=TARGET)

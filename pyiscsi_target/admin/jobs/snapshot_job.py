@@ -150,7 +150,7 @@ def _why_needed(snapshot: Snapshot, needed: ConfiguredFiles) -> str | None:
         return None
     if not needed.is_state_readable:
         return UNKNOWN_CHILDREN
-    user = needed.foreign_children.get(snapshot.path)
+    user = needed.base_images.get(snapshot.path)
     return None if user is None else f"{user} uses it"
 
 

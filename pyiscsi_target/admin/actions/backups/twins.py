@@ -85,7 +85,7 @@ def foreign_backups(config: Config, backups: Sequence[Backup]) -> dict[Path, str
     server = this_server(config)
     return {
         backup.path: f"it was made on another machine, {backup.manifest.host}; if that server no"
-        " longer needs it, use `backups delete`"
+        " longer needs it, delete it yourself"
         for backup in backups
         if backup.manifest is not None and server.is_foreign(backup.manifest)
     }
