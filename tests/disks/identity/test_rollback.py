@@ -16,6 +16,7 @@ from pyiscsi_target.disks.restore_marker import RestoreMarker, has_marker
 from pyiscsi_target.server.reload.reloader import PortAndLunIds
 from pyiscsi_target.state.store import StateError, StateReader
 from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.images.children import create_child
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, serving
 
@@ -50,7 +51,7 @@ async def test_parent_stays_ready_after_a_failed_attempt_to_make_it_read_only(tm
     config = config_of(tmp_path, disks={"a": PARENT, "b": RAW})
     async with serving(config, tmp_path) as live:
         pass
-    done("create", tmp_path / "child.vhdx", "--parent", tmp_path / "a.vhdx")
+    create_child(tmp_path / "child.vhdx", tmp_path / "a.vhdx")
     async with serving(config, tmp_path) as live:
         before = stored(live)
         live.allowed_error = "reload_failed"
@@ -73,7 +74,7 @@ async def test_rollback_does_not_check_a_parent_whose_record_cannot_be_reverted(
     config = config_of(tmp_path, disks={"a": PARENT})
     async with serving(config, tmp_path):
         pass
-    done("create", tmp_path / "child.vhdx", "--parent", tmp_path / "a.vhdx")
+    create_child(tmp_path / "child.vhdx", tmp_path / "a.vhdx")
     async with serving(config, tmp_path) as live:
         monkeypatch.setattr(live.app._disks, "roll_back_records", fail)
         await fail_to_reload(live, tmp_path, {"a": PARENT | {"read_only": True}})

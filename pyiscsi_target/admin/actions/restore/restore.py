@@ -157,8 +157,9 @@ class RestoreDisk(Action):
         sources = self._sources(context, config)
         if self.as_copy:
             return self._restore_copies(context, sources)
-        renamed = sources.in_backup(sources.newest)
-        locks = {disk_lock(config, source.name).offset: source.name for source in renamed}
+        # A renamed disk may have been specified by its old name, so lock the current one too.
+        chosen = sources.in_backup(sources.newest)
+        locks = {disk_lock(config, source.name).offset: source.name for source in chosen}
         for lock in self.locks(config):
             locks.pop(lock.offset, None)
         with context.holding(config, [disk_lock(config, name) for name in locks.values()]):
@@ -186,7 +187,10 @@ class RestoreDisk(Action):
         deleted = [source for source in chosen if not source.is_existing]
 
         # Fail before reading for hours.
-        checked = [check_existing(self._existing(context, config, s), s.copy) for s in existing]
+        checked = [
+            check_existing(self._existing(context, config, source), source.copy)
+            for source in existing
+        ]
         rehearsal = replace(context, dry_run=True, inform=lambda level, text: None)
         for source in deleted:
             restore_deleted(rehearsal, Content(source.copy), source.name)
@@ -196,6 +200,10 @@ class RestoreDisk(Action):
                 raise ControlError(disk.state.harmful)
         contents = self._verify(context, sources, backup)
         plans = [plan_existing(disk, contents[disk.restored.name]) for disk in checked]
+
+        def add_deleted() -> list[Outcome]:
+            return [restore_deleted(context, contents[disk.name], disk.name) for disk in deleted]
+
         if context.dry_run:
             if plans and context.from_web_ui:
                 context.explain(
@@ -203,7 +211,7 @@ class RestoreDisk(Action):
                     " offline until you restore them again."
                 )
             outcomes = [preview_existing(plan) for plan in plans]
-            outcomes += [restore_deleted(context, contents[s.name], s.name) for s in deleted]
+            outcomes += add_deleted()
             return _combined(outcomes)
 
         again = self.model_dump(include={"alone", "damaged"}, exclude_defaults=True)
@@ -211,7 +219,7 @@ class RestoreDisk(Action):
         with marked(context, plans, again):
             outcomes = [write(plan) for plan in plans]
             # Add deleted disks last, because no marker can keep them offline.
-            outcomes += [restore_deleted(context, contents[s.name], s.name) for s in deleted]
+            outcomes += add_deleted()
         return _combined(outcomes)
 
     def _choose_backup(self, context: ActionContext, sources: Sources) -> Backup:

@@ -171,7 +171,7 @@ class Sources:
         ]
 
     def copies_from_one_backup(self) -> dict[str, list[Image]]:
-        """Return the copies that --as-copy may try. Several disks must share their backup."""
+        """Return the copies that --as-copy may try. Several disks share one backup, if possible."""
         if len(self.copies) == 1:
             return self.copies
         backup = self.newest_intact(Inspector(self._context.inform, lambda *_: None), self._backups)
