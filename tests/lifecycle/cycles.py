@@ -7,11 +7,11 @@ from tests.lifecycle.drives import MIB
 from tests.lifecycle.lab import DESTINATIONS, DISKS
 from tests.lifecycle.processes import require
 from tests.lifecycle.simulation import Simulation
+from tests.lifecycle.values import TARGET
 
 WARM_UP, ROUNDS = 3, 4
 # The growth that is tolerated in one round. The histories of events and backups are bounded.
 _TOLERANCE = {"file bytes": MIB // 8, "state bytes": 60, "memory blocks": 900, "descriptors": 0.9}
-from tests.lifecycle.values import TARGET
 
 
 async def snapshots(life: Simulation, number: int) -> None:
