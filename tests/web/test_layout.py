@@ -107,7 +107,7 @@ async def test_five_disks_and_a_long_failover_fit_on_the_first_screen(tmp_path, 
 async def test_failover_and_restore_fit_on_a_projector(tmp_path, browser):
     disks = {name: {"path": f"{name}.vhdx", "size": "8 MiB"} for name in ("quorum", "data")}
     with serving(Setup(disks, server={"web": "127.0.0.1:0"}), tmp_path) as server:
-        await succeeds("disk", "snapshot", tmp_path / "config.toml", "monday", "data")
+        await succeeds("disk", "snapshot", tmp_path / "config.toml", "monday", *disks)
         first, second = Node(server, "node1", 1), Node(server, "node2", 2)
         await first.join()
         await second.join()
@@ -124,7 +124,7 @@ async def test_failover_and_restore_fit_on_a_projector(tmp_path, browser):
             assert await layout_problems(page) == []
 
             await go_to(page, "Disks", "data")
-            await press(page, "Restore")
+            await press(page, "Restore 2 disks")
             reason = page.get_by_role("dialog").locator("h2 + * > .complaint")
             await expect(reason).to_be_in_viewport(ratio=1)
             await page.set_viewport_size({"width": 853, "height": 240})  # the preview must scroll

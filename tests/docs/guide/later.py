@@ -151,7 +151,9 @@ async def survive_emergencies(text, lab):
     image.unlink()
     await run("serve")
     refused = inline(text, "backups restore FOLDER NAME", FOLDER="backups", NAME="data")
-    await lab.run(f"{refused} 2>&1 | sed -n 's/^To .*\\(first\\|together\\), run: //p' | sh -e")
+    refusal = await lab.run(f"! {refused}")
+    save, together, _ = re.findall("run: (.*)", refusal)
+    await lab.run(f"{save}\n{together}")
 
     image.unlink()
     shutil.rmtree(lab.directory / "config.state")
