@@ -181,9 +181,11 @@ class GeneratedLab:
             )
             if load_config(self.config).disks:
                 return [disk.newest for disk in disks]
-            assert not self.is_ordinary
+            if "--copies newest" in output:
+                options += ["--copies", "newest"]
             for disk in disks:
                 if question := re.search(f'^Disk "{disk.name}":.*', output, re.MULTILINE):
+                    assert not self.is_ordinary
                     options += await self.answer(disk, question[0])
         return pytest.fail("the advice leads in circles")
 
