@@ -158,7 +158,7 @@ class HostRecord:
         for lun, seed in lun_maps.get(target, frozenset()) - lun_map:
             if seed in self._served and may_get(lun, self._served[seed].name):
                 lun_map.add((lun, seed))
-        if lun_maps.get(target) != lun_map:
+        if lun_maps.get(target) != frozenset(lun_map):
             lun_maps[target] = frozenset(lun_map)
             self._changed()
 
