@@ -5,6 +5,7 @@ a lost one. The backups of one disk therefore never displace those of another.
 """
 
 import os
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -34,15 +35,20 @@ def expired(
 
     The newest `keep` stay, and so does each backup with one of the last `keep` good images of any
     disk. If a disk has fewer good images, damaged ones make up the number. Backups that cannot be
-    read stay too. `coming` has the identity seeds in a backup that is about to be added, and
-    `missing_secrets` the secrets that it lacks. The last copy of a secret that the newest backup
-    lacks stays as well.
+    read stay too, as does the newest one with the most good images, because a database can only be
+    restored from one backup. `coming` has the identity seeds in a backup that is about to be added,
+    and `missing_secrets` the secrets that it lacks. The last copy of a secret that the newest
+    backup lacks stays as well.
     """
     readable = [backup for backup in backups if backup.manifest is not None]
     kept = set(readable[: keep - (coming is not None)])
+    good_counts = Counter[Backup]()
     for images in copies_by_identity(readable):
         count = keep - (images[0].seed in (coming or ()))
         kept.update(image.backup for image in best_copies(images, count))
+        good_counts.update(image.backup for image in images if image.is_good)
+    if max(good_counts.values(), default=0) > len(coming or ()):
+        kept.add(max(readable, key=good_counts.__getitem__))
     kept.update(last_copies_of_secrets(readable, missing_secrets).values())
     return [backup for backup in readable if backup not in kept]
 

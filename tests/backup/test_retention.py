@@ -57,6 +57,16 @@ def test_the_last_backups_of_a_removed_disk_are_explained_and_can_be_released(la
     assert lab.restored() == lab.disks
 
 
+def test_last_backup_of_all_disks_is_kept_while_each_later_one_lacks_a_disk(lab):
+    lab.back_up()
+    (whole,) = lab.backups()
+    for disk in lab.disks:
+        lab.back_up("--keep", 1, "--disk", disk)
+    assert lab.restored(source=whole) == lab.disks
+    lab.back_up("--keep", 1)
+    assert len(lab.backups()) == 1
+
+
 def test_a_backup_that_does_not_record_identities_is_kept(lab):
     for _ in range(2):
         lab.back_up()

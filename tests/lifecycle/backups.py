@@ -50,7 +50,9 @@ def expired(backups: Copies, keep: int) -> set[Path]:
         for copy in backups[path].values():
             by_disk.setdefault(copy.identity, []).extend([] if copy.is_released else [(path, copy)])
     best = (sorted(found, key=lambda one: one[1].is_damaged)[:keep] for found in by_disk.values())
-    return {*newest_first[keep:]} - {path for found in best for path, _ in found}
+    good = [path for found in by_disk.values() for path, copy in found if not copy.is_damaged]
+    fullest = max(newest_first, key=good.count, default=None)
+    return {*newest_first[keep:]} - {path for found in best for path, _ in found} - {fullest}
 
 
 class Backups:
