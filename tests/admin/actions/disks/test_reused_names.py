@@ -65,7 +65,7 @@ async def test_new_disk_takes_the_name_and_the_detached_one_keeps_its_identity(
 ):
     words = {
         "add": ("add", "quorum", "8MiB", "--format", "raw"),
-        "clone": ("clone", "data", "quorum"),
+        "clone": ("clone", "data", "quorum", "--target", TARGET),
         "attach": ("attach", tmp_path / "quorum.vhdx", "--create", "--size", "8MiB"),
     }[command]
     async with lab_with_detached_quorum(tmp_path, is_running=is_running) as lab:
