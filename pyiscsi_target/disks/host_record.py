@@ -119,8 +119,8 @@ class HostRecord:
         nexuses = unit.attentions.nexuses
         responding = (nexus for nexus in nexuses if ping.has_responded(nexus))
         present = {nexus.initiator_name for nexus in responding if not nexus.is_validator}
-        away = self._hosts_given(unit.stale_hosts.seed) - present
-        unit.stale_hosts.mark(away, Cause.CONTENT_REPLACED, nexuses)
+        absent = self._hosts_given(unit.stale_hosts.seed) - present
+        unit.stale_hosts.mark(absent, Cause.CONTENT_REPLACED, nexuses)
         unit.stale_hosts.begin_replacement()
         unit.note_waiting_writes()
 

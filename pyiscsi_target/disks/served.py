@@ -292,7 +292,7 @@ class ServedDisks:
         self.removed.append(disk)
 
     async def ping(self, names: Iterable[str]) -> Ping:
-        """Find out which hosts of these disks are away, before their content is replaced."""
+        """Find out which hosts of these disks are absent, before their content is replaced."""
         ping = Ping(self.units[name] for name in names)
         await ping.wait()
         return ping

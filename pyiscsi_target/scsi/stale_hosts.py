@@ -11,7 +11,7 @@ That read ends its staleness, but only in a session that can be a fresh start
 
 A power failure affects only the *writers*: the hosts that may have unflushed writes. A host's
 writes are written through until it is durably recorded as a writer, and it stops being one after
-an idle period and a flush. `disks.host_record` stores all of this, and knows which hosts are away.
+an idle period and a flush. `disks.host_record` stores all of this, and knows which hosts are absent.
 """
 
 from collections.abc import Callable, Iterable
@@ -31,7 +31,7 @@ class Cause(StrEnum):
     """Why a host is stale. The values are stored."""
 
     WRITES_LOST = auto()  # writes that were acknowledged from the cache may have been lost
-    CONTENT_REPLACED = auto()  # by a restore or another file, while the host was away or writing
+    CONTENT_REPLACED = auto()  # by a restore or another file, while the host was absent or writing
     OTHER_DISK = auto()  # the host last saw another disk at this LUN
 
 

@@ -164,7 +164,6 @@ async def restore_server(lab):
 FOR_FIRST_USE = {"size", "kind", "ignore_children"}
 NOT_REATTACHED = FOR_FIRST_USE | {
     *("format", "description", "close_when_unmapped"),  # options of the command
-    *("read_only", "discard_on_exit"),  # it warns instead
 }
 NOT_RECOVERED = FOR_FIRST_USE | {"path", "format", "differencing_of"}  # it has a new image
 EXCEPTIONS = {

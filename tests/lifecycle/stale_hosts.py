@@ -1,4 +1,4 @@
-"""A step in which hosts are away while their disks change, and the model of which become stale.
+"""A step in which hosts are absent while their disks change, and the model of which become stale.
 
 The step has its own target, disks and hosts, because the other hosts of the lab start afresh in
 every session. It consists of rounds. In each one, the hosts write, and then stay, log out or
