@@ -62,7 +62,7 @@ def _check_label(snapshot: Snapshot, entry: dict, disk: str, runs: Sequence[Run]
     is_edited = any(
         run.action == "change-snapshot"
         and run.fields["snapshot"] == entry["name"]
-        and (disk in run.command.disks or "retention" in run.fields)
+        and (disk in run.command.disks or run.fields.get("retention") == "keep")
         for run in runs
     )
     keys = ("taken", "job", *(() if is_edited else ("description", "exempt")))

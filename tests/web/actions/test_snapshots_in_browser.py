@@ -79,7 +79,7 @@ async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field
         await succeeds("schedule", "add-snapshots", "auto", "a", "b", *config)
         await succeeds("schedule", "run", "auto", *config)
         change = "disk", "change-snapshot", list_snapshots(lab.directory / "a.vhdx")[0].name
-        await succeeds(*change, "a", "--description", "first", "--keep", *config)
+        await succeeds(*change, "a", "--description", "first", *config)
         await succeeds(*change, "b", "--description", "second", *config)
         url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
         async with open_page(browser, url) as page:

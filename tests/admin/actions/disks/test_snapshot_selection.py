@@ -89,7 +89,7 @@ async def test_keeping_a_jobs_snapshot_covers_all_disks_that_have_it(config):
     await change(config, "disk", "change-snapshot", "night", "data", "--keep", "--description=x")
     assert [(label.job, label.description) for label in labels()] == [("", ""), ("", "x")]
     await change(config, "disk", "change-snapshot", "night", "quorum", "--expire")
-    assert [label.job for label in labels()] == ["nightly", "nightly"]
+    assert [label.job for label in labels()] == ["nightly", ""]
 
 
 def test_api_needs_at_least_one_disk():
