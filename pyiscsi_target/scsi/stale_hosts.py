@@ -11,7 +11,7 @@ That read ends its staleness, but only in a session that can be a fresh start
 
 A power failure affects only the *writers*: the hosts that may have unflushed writes. A host's
 writes are written through until it is durably recorded as a writer, and it stops being one after
-an idle period and a flush. `disks.host_record` stores all of this, and knows which hosts are absent.
+an idle period and a flush. `disks.host_record` stores all of this, and finds the absent hosts.
 """
 
 from collections.abc import Callable, Iterable

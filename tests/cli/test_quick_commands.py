@@ -21,7 +21,6 @@ NOT_IMPORTED = {
         *("cryptography", "fastapi", "prometheus_client", ".client", ".validate", ".admin.jobs"),
         *(".admin.actions.all", ".admin.actions.backups", ".admin.actions.targets"),
         ".cli.disk.images",
-        ".version",  # it runs git in a clone
     ),
 }
 PROGRAM = """

@@ -269,6 +269,17 @@ def numbers() -> Iterator[str]:
     return chain([""], (f"-{number}" for number in count(2)))
 
 
+def fresh_name(stem: str, taken: Collection[str]) -> str:
+    """Return `stem` as a disk name, with a number appended if it is already `taken`."""
+    names = (f"{stem}{suffix}" for suffix in numbers())
+    return next(name for name in names if not is_taken(name, taken))
+
+
+def is_taken(name: str, taken: Collection[str]) -> bool:
+    """Return whether a name is taken, ignoring case, because backups use it as a file name."""
+    return name.lower() in map(str.lower, taken)
+
+
 def random_secret() -> str:
     return "".join(secrets.choice(_LETTERS) for _ in range(MAX_WINDOWS_SECRET_BYTES))
 

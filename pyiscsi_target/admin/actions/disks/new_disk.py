@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ....backup.destination import Backup
-from ....config.editing.create import NewDisk, numbers
+from ....config.editing.create import NewDisk, is_taken, numbers
 from ....config.editing.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
@@ -364,17 +364,6 @@ def warn_of_former_disk(context: ActionContext, config: Config, name: str) -> No
             )
 
 
-def fresh_name(stem: str, taken: Collection[str]) -> str:
-    """Return `stem` as a disk name, with a number appended if it is already `taken`."""
-    names = (f"{stem}{suffix}" for suffix in numbers())
-    return next(name for name in names if not _is_taken(name, taken))
-
-
-def _is_taken(name: str, taken: Collection[str]) -> bool:
-    """Return whether a name is taken, ignoring case, because backups use it as a file name."""
-    return name.lower() in map(str.lower, taken)
-
-
 def unused_name(
     image: Path, taken: Collection[str], known: KnownDisks, rename: str, inform: Inform
 ) -> str:
@@ -393,7 +382,7 @@ def unused_name(
             return name
     previous = None
     for name in (f"{disk_name(image)}{suffix}" for suffix in numbers()):
-        if _is_taken(name, taken):
+        if is_taken(name, taken):
             continue
         if name not in known:
             break

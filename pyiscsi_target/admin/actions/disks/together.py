@@ -5,6 +5,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from ....config.editing.create import fresh_name
 from ....config.model import Config
 from ....storage.images.snapshots import list_snapshots
 from ....util.errors import ExpectedError, Undecided
@@ -12,7 +13,6 @@ from ....util.remedy import Remedy
 from ...control.requests import describe_disks
 from ..action import Action
 from ..context import ActionContext
-from .new_disk import fresh_name
 from .snapshot_selection import images_supporting_snapshots
 
 Alone = Annotated[

@@ -12,6 +12,7 @@ from ....backup.destination import Backup, Image, is_backup, local_directory
 from ....backup.restore.salvage import Content, Inspector
 from ....backup.restore.selection import warn_of_skipped
 from ....backup.verification import problems_of
+from ....config.editing.create import fresh_name
 from ....config.model import Config
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json
@@ -23,7 +24,6 @@ from ..backups.damage import report_new_damage
 from ..backups.web_backups import is_permitted, require_permitted_backup
 from ..configs import require_disk
 from ..context import ActionContext, Outcome
-from ..disks.new_disk import fresh_name
 from ..disks.snapshots import Disks
 from ..disks.together import Alone, repeated, split_refusal
 from ..locks import POINT_IN_TIME, Lock, disk_lock

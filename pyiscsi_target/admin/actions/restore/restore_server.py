@@ -19,7 +19,13 @@ from ....backup.manifest import STATE
 from ....backup.restore.decision import Use
 from ....backup.restore.saved_config import describe_missing_secret, small_file, state_document
 from ....backup.restore.survivors import SurvivingState
-from ....config.editing.create import name_in, new_secret_file, secret_file, unused_secret_file
+from ....config.editing.create import (
+    fresh_name,
+    name_in,
+    new_secret_file,
+    secret_file,
+    unused_secret_file,
+)
 from ....config.editing.edit import add_disk, add_target, remove_luns
 from ....config.messages import spell
 from ....config.model import Config
@@ -37,7 +43,6 @@ from ..backups.backups import Folder
 from ..backups.web_backups import is_permitted, outside_config, require_permitted_backup
 from ..configs import listed
 from ..context import ActionContext, Outcome
-from ..disks.new_disk import fresh_name
 from ..disks.web_images import usable_directory, usable_image
 from ..locks import Lock
 from .after_recovery import old_jobs, remember_recovery, request_of
