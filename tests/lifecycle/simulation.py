@@ -266,6 +266,8 @@ class Simulation:
             return
         if parsed := await self.lab.launcher.parse(words):
             command = Command(*parsed)
+            if target := command.fields.get("target"):  # the model uses short names
+                command.fields["target"] = target.rpartition(":")[2]
             if is_alert and command.action in RESTORES:  # it names only the lost disk
                 command = replace(command, fields={**command.fields, "alone": True})
             if is_alert and command.action == "restore-disk":

@@ -28,7 +28,7 @@ from tests.lifecycle.workload import Disk
 _HOSTS = tuple(f"iqn.2026-11.example.test:saved{number}" for number in (1, 2, 3))
 _WINDOWS_ISID = bytes.fromhex("400001370000")  # only a read of block 0 is a fresh start
 _SNAPSHOT = "before"
-_PING_S = 3.0  # a host that takes longer to respond counts as away
+_PING_S = 3.0  # a host that takes longer to respond counts as absent
 
 Pair = tuple[str, str]
 """A host and a disk."""
@@ -259,7 +259,7 @@ class _Story:
             await self._disappear(self._sessions)
             await events.stop(self._life)
         started_s = time.monotonic()
-        has_succeeded = await self._try(action, **fields)
+        has_succeeded = await self._try(action, **fields, alone=True)
         if has_succeeded and not fields.get("with_reservations"):
             was_slow = time.monotonic() - started_s > _PING_S
             self._prediction.replace(name, self._sessions, was_slow=was_slow)
