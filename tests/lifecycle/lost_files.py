@@ -59,7 +59,8 @@ class Endangered(Simulation):
         for name, files in self.lost.items():
             await self._require_data(name)
             text = " ".join(alert["text"] for alert in self._alerts() if alert["disk"] == name)
-            named = [file for file in files if str(file) in text]
+            # A refused restore advises a rescue, which puts the files back.
+            named = [file for file in files if str(file) in text or file.exists()]
             is_named = len(named) >= min(len(files), _NAMED_FILES)
             require(is_named, "a lost file raises an alert", (name, files, text))
 
