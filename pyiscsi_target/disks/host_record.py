@@ -1,7 +1,7 @@
 """Remembers which disks each host was given, and stores the stale hosts and writers of each disk.
 
-`scsi.stale_hosts` has the rule. A host is remembered until its last session on a target logs out of
-its own accord, and a host that is not remembered is never stale. Disks are identified by their
+`scsi.stale_hosts` has the rule. A host is remembered until its last session on a target logs out
+without being asked to. A host that is not remembered is never stale. Disks are identified by their
 seeds, so the record is not affected by a rename, and also covers disks that are not being served.
 
 The record has the boot ID of the machine that saved it. Closing a disk clears its writers, so

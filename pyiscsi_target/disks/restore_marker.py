@@ -6,7 +6,7 @@ which then creates the file in its own state directory.
 
 A command marks all of its disks before it changes the first, and holds a lock while it runs. As
 long as that lock is held, a marker keeps only a disk that is being written offline. If the command
-dies, all of its markers take effect, so hosts never see the disks at two points in time.
+dies, all of its markers take effect, so the disks are not left online with mixed content.
 """
 
 import asyncio

@@ -131,6 +131,15 @@ class ActionContext:
         """Return a copy with these `access_keys`."""
         return replace(self, access_keys=keys)
 
+    def silent_dry_run(self) -> "ActionContext":
+        """Return a copy for a check whose warnings the real run repeats."""
+        return replace(self, dry_run=True, inform=lambda level, text: None)
+
+    @property
+    def is_web_preview(self) -> bool:
+        """Whether this is a dry run for the web UI, which cannot wait for a backup to be read."""
+        return self.dry_run and self.from_web_ui
+
     @property
     def needs_server(self) -> bool:
         """Whether the action must fail, rather than work offline, if no server is running."""

@@ -10,8 +10,8 @@ A disk that has lost a parent could not be opened again, so the client writes a 
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -124,15 +124,8 @@ async def _begin(
     if request.estimate:
         return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
     fixed_space = await disk.fixed_space(room.plan.reserves if room else None)
-    ping = await disks.ping([disk.name])
-    try:
-        async with disk.unit.tasks.quiesce():
-            if reason := _why_not_restorable(disk, request):
-                raise ControlError(reason)
-            await disks.mark_replaced(disk.name, ping)
-            store = await _take_offline(disk, request.size_bytes)
-    except TimeoutError:
-        raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
+    async with _paused_for_restore(disks, disk, request):
+        store = await _take_offline(disk, request.size_bytes)
     response.size_bytes = store.size_bytes
     return _Restore(response, disk, store, room, fixed_space)
 
@@ -154,20 +147,29 @@ async def _replace_image(
             sync_directory(image.parent)
         RestoreMarker(disk.backend).clear()
 
+    async with _paused_for_restore(disks, disk, request):
+        try:
+            await disk.exchange(replace)
+        finally:
+            disk.unit.content_replaced()
+    log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
+    return {}
+
+
+@asynccontextmanager
+async def _paused_for_restore(
+    disks: ServedDisks, disk: ServedDisk, request: RestoreDiskRequest
+) -> AsyncIterator[None]:
+    """Pause a disk that may be restored, and make its absent hosts stale."""
     ping = await disks.ping([disk.name])
     try:
         async with disk.unit.tasks.quiesce():
             if reason := _why_not_restorable(disk, request):
                 raise ControlError(reason)
             await disks.mark_replaced(disk.name, ping)
-            try:
-                await disk.exchange(replace)
-            finally:
-                disk.unit.content_replaced()
+            yield
     except TimeoutError:
         raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
-    log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
-    return {}
 
 
 async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:

@@ -1,4 +1,4 @@
-"""The requests that enclose a restore of several disks, so that they come online together.
+"""The requests that begin and end a restore of several disks.
 
 `begin_restore` marks all of the disks (`disks.restore_marker`), and `end_restore` removes their
 markers. If the command fails or dies after it has changed a disk, all of them go offline instead.

@@ -68,7 +68,7 @@ def _run(
         ask(config.server.state_dir, request, disks=disks, snapshot=snapshot, job=name, **options)
 
     def snapshots_of(disk: str) -> list[Snapshot]:
-        image = disk in config.disks and image_path(config.disks[disk].path, base_dir_of(file))
+        image = _image_of(disk, config, file)
         return list_snapshots(image.resolve()) if image else []
 
     def expired_of(disk: str) -> list[str]:
@@ -81,18 +81,18 @@ def _run(
 
     def is_kept(disk: str, snapshot: Snapshot) -> bool:
         why = _why_needed(snapshot, needed)
-        if snapshot.name == fullest and snapshot.is_intact:
+        if snapshot.name == most_complete and snapshot.is_intact:
             why = "the later snapshots lack a disk"
         line = f'Kept snapshot "{snapshot.name}" of disk "{disk}": {why}'
         if why is not None and line not in result.output:
             result.output.append(line)
         return why is not None
 
-    def all_snapshots() -> dict[str, list[Snapshot]]:
-        found = {}
+    def all_snapshots() -> list[Snapshot]:
+        found = []
         for disk in disks:
             with suppress(StorageError):  # `expired_of` reports the error
-                found[disk] = snapshots_of(disk)
+                found += snapshots_of(disk)
         return found
 
     on_progress.set(report_merge)
@@ -104,17 +104,12 @@ def _run(
     while any(is_being_restored(config.server.state_dir, disk) for disk in disks):
         require_running()
         stopped.wait(_RESTORE_POLL_S)
-    existing = [snapshot for snapshots in all_snapshots().values() for snapshot in snapshots]
-    new = _new_name(name, existing)
+    new = _new_name(name, all_snapshots())
     if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')
-    images = [
-        image_path(config.disks[disk].path, base_dir_of(file))
-        for disk in disks
-        if disk in config.disks
-    ]
+    images = [_image_of(disk, config, file) for disk in disks]
     has_absent_disk = any(image is not None and not os.path.exists(image) for image in images)
-    fullest = _fullest(name, all_snapshots().values(), has_absent_disk=has_absent_disk)
+    most_complete = _most_complete(name, all_snapshots(), has_absent_disk=has_absent_disk)
     needed = configured_files(config, base_dir_of(file), lambda level, text: None)
     delete = partial(request, "delete-snapshot")
     group_size = max(1, div_round_up(len(disks), _DELETION_GROUPS))
@@ -125,17 +120,16 @@ def _run(
     return result
 
 
-def _fullest(job: str, snapshots: Iterable[list[Snapshot]], *, has_absent_disk: bool) -> str | None:
+def _image_of(disk: str, config: Config, file: Path) -> Path | None:
+    return image_path(config.disks[disk].path, base_dir_of(file)) if disk in config.disks else None
+
+
+def _most_complete(job: str, snapshots: Iterable[Snapshot], *, has_absent_disk: bool) -> str | None:
     """Return the job's newest snapshot among those that the most disks have.
 
     An absent disk may have any of them, but it has the oldest for certain, so that is returned.
     """
-    own = [
-        snapshot
-        for of_disk in snapshots
-        for snapshot in of_disk
-        if snapshot.label.job == job and snapshot.is_intact
-    ]
+    own = [snapshot for snapshot in snapshots if snapshot.label.job == job and snapshot.is_intact]
     own.sort(key=_position, reverse=not has_absent_disk)
     counts = Counter(snapshot.name for snapshot in own)
     return max(counts, key=counts.__getitem__, default=None)

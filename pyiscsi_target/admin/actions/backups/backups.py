@@ -30,7 +30,7 @@ from ...monitoring.alerts.last_backups import report, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
 from .backup_removal import delete_backup, release_disk
-from .damage import damage_summary, problems_in, report_damage, with_relatives
+from .damage import damage_summary, describe_damage, problems_in, report_damage, with_relatives
 from .web_backups import is_permitted, is_permitted_backup, outside_config
 
 Folder = Annotated[Text, FormField("Destination or backup")]
@@ -116,7 +116,7 @@ def _verify(
     if any(copy.entry.format == "vhdx" and copy.check and copy.check.is_damaged for copy in images):
         text = "A restore may salvage damaged VHDX images, and its dry run shows what is lost."
         context.inform(logging.INFO, text)
-    summary = damage_summary(everything) if damaged else None
+    summary = describe_damage(damaged)
     # A result without damage may clear the alert only if all backups in the destination were read.
     is_conclusive = damaged or (folder == destination and not denied)
     if config is not None and is_conclusive:

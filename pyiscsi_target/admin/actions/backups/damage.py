@@ -45,6 +45,10 @@ def with_relatives(
 def damage_summary(backups: Sequence[Backup]) -> str | None:
     """Return the text that lists the damaged ones among `backups`, oldest first, if any."""
     damaged = [backup.path.name for backup in reversed(backups) if problems_in(backup)]
+    return describe_damage(damaged)
+
+
+def describe_damage(damaged: Sequence[str]) -> str | None:
     return f"verification found damage in {', '.join(damaged)}" if damaged else None
 
 

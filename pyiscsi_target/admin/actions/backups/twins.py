@@ -31,7 +31,7 @@ class Server:
 
     def is_foreign(self, manifest: Manifest) -> bool:
         """Return whether a backup was made on another machine, with another state directory."""
-        if self.config.gateways:  # they take turns, and share their state in Ceph
+        if self.config.gateways:  # both are one server, whose state is in Ceph
             return False
         moves = self.config.server.moves
         is_other_host = manifest.host != gethostname()
@@ -54,12 +54,12 @@ def twin_backup(config: Config, destination: Path, backups: Sequence[Backup]) ->
     known = known_destinations(config).get(destination)
     if known is None or known.written_s is None:
         return None
-    server = this_server(config)
+    server, seeds = this_server(config), {*current_seeds(config).values()}
     for backup in backups:
         manifest = backup.manifest
         if manifest is None or manifest.time_s <= known.written_s:
             continue
-        has_same_disks = not {*backup.seeds.values()}.isdisjoint(current_seeds(config).values())
+        has_same_disks = not seeds.isdisjoint(backup.seeds.values())
         if has_same_disks and server.is_foreign(manifest):
             return manifest
     return None

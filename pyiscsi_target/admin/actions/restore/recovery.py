@@ -90,7 +90,7 @@ class Recovery:
             backup.verification.stores = "nothing" if context.dry_run else "damage"
         plan = self._make_plan(self._inspector)
         self._find_leftovers(plan)
-        if context.dry_run and context.from_web_ui:
+        if context.is_web_preview:
             return self._preview_unread(plan)
         self._rehearse(plan)
         if not context.dry_run:
@@ -128,7 +128,7 @@ class Recovery:
 
     def _rehearse(self, plan: Plan) -> None:
         """Do a silent dry run of a plan, so that errors are raised before hours of copying."""
-        quiet = replace(self._context, dry_run=True, inform=lambda level, text: None)
+        quiet = self._context.silent_dry_run()
         staged = self._prepare(plan, quiet)
         self._commit(quiet, plan, staged)
 

@@ -3,7 +3,7 @@
 The candidates are the copies of one disk, newest first (`backup.restore.selection`). A copy counts
 as intact until reading it shows otherwise, and then the plan is made again. A copy with recorded
 damage is read first, because that may salvage its data. The web UI cannot wait for that, so it
-believes the record. The first row that applies decides:
+relies on the record. The first row that applies decides:
 
     situation                                             the copy that is used
     ----------------------------------------------------  -----------------------------------------
@@ -58,6 +58,11 @@ class Choice:
     problems: list[str] = field(default_factory=list)
 
 
+def damaged_option(context: ActionContext) -> str:
+    """Return the name under which the front end offers to restore a damaged copy."""
+    return context.wording(cli="--damaged", web='"Restore what remains"')
+
+
 def choose_copy(
     copies: Sequence[Image], inspector: Inspector, context: ActionContext, *, damaged: bool = False
 ) -> Choice:
@@ -70,7 +75,7 @@ def choose_copy(
     if chosen is None:
         problems = inspector.known_problems(copies[0]) or [*problems_of(copies[0])]
         if not damaged:
-            switch = context.wording(cli="--damaged", web='"Restore what remains"')
+            switch = damaged_option(context)
             problems = [*problems, f"damaged and incomplete disks are restored only with {switch}"]
         return Choice(None, problems=problems)
     skipped = copies[: copies.index(chosen)]

@@ -125,7 +125,7 @@ class ServerFacts:
         if not survivor.is_usable:
             return survivor
         # The web UI's preview cannot wait for the image's data to be compared with the backup.
-        if self._context.dry_run and self._context.from_web_ui:
+        if self._context.is_web_preview:
             return self.survey.examined(disk, survivor, None)
         with self._context.progress("comparing") as progress:
             return self.survey.examined(disk, survivor, progress)

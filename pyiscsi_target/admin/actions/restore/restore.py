@@ -29,6 +29,7 @@ from ..disks.together import Alone, repeated, split_refusal
 from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .identity_match import IdentityMatch
 from .recovery import source_lock
+from .recovery_plan import damaged_option
 from .restore_existing import check_existing, plan_existing, preview_existing
 from .restore_new_disk import restore_copy, restore_deleted
 from .restore_sources import Source, Sources, folder_named
@@ -191,9 +192,8 @@ class RestoreDisk(Action):
             check_existing(self._existing(context, config, source), source.copy)
             for source in existing
         ]
-        rehearsal = replace(context, dry_run=True, inform=lambda level, text: None)
         for source in deleted:
-            restore_deleted(rehearsal, Content(source.copy), source.name)
+            restore_deleted(context.silent_dry_run(), Content(source.copy), source.name)
         self._require_whole_group(context, sources, backup)
         for disk in checked:
             if disk.state.harmful and not context.dry_run:
@@ -254,7 +254,7 @@ class RestoreDisk(Action):
         chosen = sources.in_backup(backup)
         with context.progress("verifying") as progress:
             inspector = Inspector(context.inform, progress)
-            if context.dry_run and context.from_web_ui:  # the preview cannot wait for the reading
+            if context.is_web_preview:
                 contents = {source.name: Content(source.copy) for source in chosen}
                 problems = [text for source in chosen for text in problems_of(source.copy)]
             else:
@@ -264,11 +264,10 @@ class RestoreDisk(Action):
             is_lost = any(content.is_lost for content in contents.values())
             if is_lost or (problems and not self.damaged):
                 why = f"in {backup.path}, {'; '.join(problems)}"
-                if not is_lost:
-                    switch = context.wording(cli="--damaged", web='"Restore what remains"')
-                    why += f". To restore that backup anyway, use {switch}"
-                else:
+                if is_lost:
                     why += ". None of that disk's data is left"
+                else:
+                    why += f". To restore that backup anyway, use {damaged_option(context)}"
                 raise self._unfit(context, sources, why, inspector)
         return contents
 

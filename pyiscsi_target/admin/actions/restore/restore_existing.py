@@ -55,10 +55,9 @@ def check_existing(disk: RestoredDisk, copy: Image) -> CheckedDisk:
     if disk.adoption(way, copy) is Adoption.NEVER_SERVED:
         require_state_dir(disk.config.server.state_dir, base_dir_of(context.file))
         seed = copy.seed
-    if not (context.dry_run and context.from_web_ui):  # that preview offers "Continue anyway"
+    if not context.is_web_preview:  # that preview offers "Continue anyway"
         disk.match(copy).require_accepted(seed)
-    # This check is silent, because the check after the verification repeats its warnings.
-    quiet = replace(context, dry_run=True, inform=lambda level, text: None)
+    quiet = context.silent_dry_run()
     return CheckedDisk(disk, way, seed, _check(replace(disk, context=quiet), way, copy))
 
 
@@ -66,7 +65,7 @@ def plan_existing(checked: CheckedDisk, content: Content) -> RestorePlan:
     """Plan the restore of a disk from its copy's `content`, and explain its side effects."""
     disk, way, seed, early_state = checked
     context, copy = disk.context, content.image
-    is_read = not (context.dry_run and context.from_web_ui)
+    is_read = not context.is_web_preview
     if content.salvage_warning:
         context.inform(logging.WARNING, content.salvage_warning)
     if is_read and way is Way.OVERWRITE:

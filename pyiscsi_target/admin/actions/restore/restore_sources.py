@@ -207,11 +207,10 @@ class Sources:
     ) -> Backup | None:
         """Return the newest of `backups`, or in the destination, that has all disks intact."""
         backups = backups or self._neighbors
-        may_read = not (self._context.dry_run and self._context.from_web_ui)
         copies = [self._copies(disk, backups) for disk in self.copies]
 
         def is_intact(copy: Image) -> bool:
-            if not may_read:
+            if self._context.is_web_preview:
                 return copy.is_good
             return not (inspector.known_problems(copy) or inspector.read(copy).problems)
 
