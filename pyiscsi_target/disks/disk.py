@@ -199,7 +199,7 @@ class ServedDisk:
         has_page_cache = self.path is not None and not store.capabilities.volatile
         self.unit.stale_hosts.opened(has_page_cache=has_page_cache)
         if has_page_cache:
-            self.unit.tasks.write_back.start(self.unit.flush_in_background)
+            self.unit.limit_write_back(store.open_files()[0], self.backend.drive)
         if self.why_not_ready is not None:
             self.why_not_ready = self.missing_parent = None
             log_event(_log, logging.WARNING, "disk_back", disk=self.name)

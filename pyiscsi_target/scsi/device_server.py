@@ -21,7 +21,6 @@ from .commands.admission import (
     report_attention,
     run_in_slot,
     run_later,
-    write_back_bytes,
 )
 from .commands.read_write import decode_extent
 from .commands.report_supported import has_service_actions
@@ -29,7 +28,6 @@ from .commands.row import (
     EXACT_DATA_OUT,
     SERVICE_ACTION_MASK,
     SERVICE_ACTIONS,
-    WRITE_BACK,
     CommandRow,
 )
 from .commands.table import COMMANDS, commands_of
@@ -74,9 +72,8 @@ def execute(lu: LogicalUnit, task: Task) -> Outcome:
         check_state(lu, task, row)
         if int.from_bytes(cdb[: row.length], "big") & row.forbidden:
             raise _reserved_bit(row, cdb)
-        dirty_bytes = write_back_bytes(lu, task, row) if row.flags & WRITE_BACK else 0
-        if dirty_bytes or lu.slow_path or task.attribute > _SIMPLE:
-            outcome = _schedule(lu, task, row, dirty_bytes)
+        if row.writes or lu.slow_path or task.attribute > _SIMPLE:
+            outcome = _schedule(lu, task, row)
         else:
             outcome = row.handler(lu, task)
     except Exception as error:
@@ -126,22 +123,23 @@ def _reserved_bit(row: CommandRow, cdb: bytes) -> ScsiError:
     return invalid_cdb_field(row.length - 1 - highest // 8, highest % 8)
 
 
-def _schedule(lu: LogicalUnit, task: Task, row: CommandRow, dirty_bytes: int) -> Outcome:
+def _schedule(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
     """Call the handler now, or queue the task if it is delayed or blocked."""
     if task.attribute >= TaskAttribute.ACA:
         # The ACA attribute is never valid, because no ACA condition ever exists (NORMACA=0).
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.INVALID_MESSAGE_ERROR)
     lba, blocks = decode_extent(task.cdb)
     faults = lu.faults.of(task, row.key, lba, blocks)
+    write_back, dirty_bytes = lu.tasks.write_back, row.dirty_bytes(lu, task)
     if (
         faults
         or lu.tasks.is_blocked(task)
-        or (dirty_bytes and not lu.tasks.write_back.has_room)
+        or not (write_back.has_room or write_back.is_exempt(dirty_bytes))
         or (row.accesses_blocks and not lu.rate_limits.try_acquire(task, data_length(lu, task)))
     ):
         lu.tasks.queue(task)
-        return run_later(lu, task, row, faults, dirty_bytes)
-    lu.tasks.write_back.take(task, dirty_bytes)
+        return run_later(lu, task, row, faults)
+    write_back.try_acquire(task, dirty_bytes)
     return row.handler(lu, task)
 
 

@@ -19,7 +19,7 @@ from weakref import WeakSet
 
 from ..log import log_event
 from ..storage.base import Buffer, OnComplete, StorageError
-from .commands.read_write import FUA, decode_extent
+from .commands.read_write import FUA
 from .commands.table import COMMANDS
 from .device_server import failure, finish
 from .limits import INLINE_READ_MAX_BYTES
@@ -84,16 +84,12 @@ class SubmittedTask(Task):
 
     def fail(self, error: Exception) -> Result:
         """Record the error, and return the result for the initiator."""
-        self.lu.tasks.write_back.release(self)  # so that `finish` counts no data
         return failure(self.lu, self, error)
 
     def finish(self) -> None:
         """End the task, which the store has completed."""
         lu = self.lu
         lu.ranges.release(self)
-        if self in lu.tasks.write_back.admitted:
-            lba, _ = decode_extent(self.cdb)
-            lu.tasks.write_back.add(lba * lu.block_size, self.length)
         finish(lu, self, self.slots.complete(self))
 
 
@@ -178,17 +174,14 @@ class FastPath:
                 if not (durable or nexus in lu.stale_hosts.caching):
                     return None  # the slow path has the host recorded as a writer
                 write_back = lu.tasks.write_back
-                is_limited = not durable and length >= write_back.min_bytes
-                if is_limited and not write_back.has_room:
+                if not (durable or write_back.has_room or write_back.is_exempt(length)):
                     return None  # the slow path queues the write
                 # A volatile store, such as a disk in memory, has nothing to sync.
                 must_wait = durable and not store.capabilities.volatile
                 if must_wait or not store.write_now(offset, data):
                     outcome = self._submit(lu, lun, cdb, lba, blocks, data, durable)
-                    if is_limited and outcome is not None:
-                        write_back.take(outcome, length)
-                elif is_limited:
-                    write_back.add(offset, length)
+                    if not durable and outcome is not None:
+                        write_back.try_acquire(outcome, length)
         except Exception as error:
             _log_if_unexpected(lu, opcode, error)
             return None  # the slow path repeats the operation, and reports its error

@@ -10,7 +10,8 @@ import logging
 from contextlib import nullcontext
 
 from ..log import log_event
-from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.base import BackingStore, OpenFile, StorageError, StorageFault
+from ..storage.file.drives import Drive
 from ..storage.unavailable import AbsentStore
 from . import limits
 from .identifiers import Identity
@@ -217,14 +218,16 @@ class LogicalUnit:
             information = error.offset_bytes // self.block_size
         return ScsiError(sense_key, asc, information=information)
 
-    async def flush_in_background(self) -> None:
-        """Write the dirty data back, for the write-back limit. Logs and raises StorageError."""
-        if self.store.is_ready:
+    def limit_write_back(self, file: OpenFile, drive: Drive | None) -> None:
+        """Apply the write-back limit to the file that receives the store's writes."""
+
+        async def flush() -> None:
             try:
-                await self.store.write_back()
+                await file.flush()  # the store's flush would need another sync for its tables
             except StorageError as error:
                 self._store_failed(error, writing=True)
-                raise
+
+        file.watch_dirty_data(self.tasks.write_back.start(flush, drive))
 
     async def flush_for_idle_writers(self) -> None:
         """End a period of `stale_hosts`, and flush so that its idle writers can lose nothing."""
@@ -236,8 +239,8 @@ class LogicalUnit:
                 await self.store.flush()
             except StorageError as error:
                 self._store_failed(error, writing=True)
-                raise
-            self.stale_hosts.flushed(idle)
+            else:
+                self.stale_hosts.flushed(idle)
 
         if idle and self.store.is_ready and not self.stale_hosts.has_failed:
             await self.tasks.write_back.run_flush(flush)

@@ -280,6 +280,17 @@ QUICK_EXTENTS = 8
 COPIED_EXTENTS = 64
 
 
+class DirtyWatcher(Protocol):
+    """Follows the dirty data of a file, whose syncs run one at a time. No method may raise."""
+
+    def add(self, offset_bytes: int, length_bytes: int, may_be_shared: bool) -> None:
+        """Count data in the page cache. If it `may_be_shared`, a sync may not have to write it."""
+
+    def sync_began(self) -> None: ...
+
+    def sync_ended(self, has_succeeded: bool) -> None: ...
+
+
 class OpenFile(Protocol):
     """A file or block device that a store has open. `FileIo` implements it."""
 
@@ -293,6 +304,10 @@ class OpenFile(Protocol):
     def is_truncated(self) -> bool: ...
 
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes: ...
+
+    def watch_dirty_data(self, watcher: DirtyWatcher) -> None: ...
+
+    async def flush(self) -> None: ...
 
 
 class BackingStore(ABC):
@@ -389,14 +404,6 @@ class BackingStore(ABC):
         reports a write-back error only once and a later success proves nothing. Reads and writes
         continue, and a durable write that succeeds is on the medium.
         """
-
-    async def write_back(self) -> None:
-        """Write the dirty data to the medium, so that the next `flush` is short.
-
-        Unlike `flush`, this need not commit an image's tables, which may take another sync. If it
-        fails to write data, the next `flush` fails too. Raises StorageError.
-        """
-        await self.flush()
 
     async def settle(self) -> None:
         """Flush a quiesced disk so that its file alone has all data, and stops changing.

@@ -53,9 +53,6 @@ class FilterStore(BackingStore):
     async def flush(self) -> None:
         await self.inner.flush()
 
-    async def write_back(self) -> None:
-        await self.inner.write_back()
-
     async def settle(self) -> None:
         await self.inner.settle()
 

@@ -81,6 +81,25 @@ function Measure-ShadowCopy($Lab, [string] $Route) {
     "${Route}: slowest write $([int] [double] $slowest) ms, slowest ping $ping"
 }
 
+function Measure-Reads($Lab) {
+    $options = '-b8K', '-o1', '-t1', '-r', '-w0', '-Su', '-W1', '-d10', '-L', '-Rxml', (Join-Path $Lab.Drive 'routes.bin')
+    $result = ([xml] (Invoke-Program $Lab $Lab.DiskSpd $options)).Results.TimeSpan
+    $iops = [int] ([double] $result.Thread.Target.IOCount / [double] $result.TestTimeSeconds)
+    "$iops IOPS, slowest $([int] [double] $result.Latency.Bucket[-1].TotalMilliseconds) ms"
+}
+
+function Measure-ReadsBesideCopy($Lab, [string] $Route) {
+    # The server flushes a copy in the background, and Windows may lock the image's file meanwhile.
+    $alone = Measure-Reads $Lab
+    $file = Join-Path $Lab.Drive 'copy.dat'
+    $copy = Start-Background $Lab "copy-$Route" $Lab.DiskSpd '-c1G', '-b1M', '-o8', '-w100', '-Su', '-W0', '-d15', $file
+    try { $beside = Measure-Reads $Lab }
+    finally { Wait-Process -Id $copy.Process.Id -Timeout 120 -ErrorAction SilentlyContinue }
+    $null = Receive-Background $copy
+    Remove-Item $file
+    "${Route}: alone $alone; beside a copy $beside"
+}
+
 $routeSteps = @(
     @{
         Name = 'Compare the I/O routes'
@@ -101,6 +120,20 @@ $routeSteps = @(
             foreach ($name in $routeWorkloads.Keys) {
                 '{0}: {1} IOPS inline, {2} with threads' -f $name, $iops["inline $name"], $iops["threads $name"]
             }
+        }
+    }
+    @{
+        Name = 'Measure reads beside a copy'
+        Needs = 'Compare the I/O routes'
+        Do = {
+            param($lab)
+            try {
+                foreach ($route in $ioRoutes) {
+                    Use-Route $lab $route
+                    Measure-ReadsBesideCopy $lab $route
+                }
+            }
+            finally { Set-Setting $lab disk data 'io_route=auto' }
         }
     }
     @{

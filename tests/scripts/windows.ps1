@@ -153,7 +153,10 @@ function Start-Process {
         if ($real.ExitCode -or $FilePath.StartsWith($env:ProgramFiles) -or -not $isSimulated) { return $real }
     }
     $text = switch ($words[0]) {
-        '-c1G' { 'load' | Set-Content $words[-1] }
+        '-c1G' {
+            'load' | Set-Content $words[-1]
+            if ($words[-1] -like '*copy.dat' -and (Test-Broken "the load of a copy")) { $ended.ExitCode = 1 }
+        }
         { '-Rxml' -in $words } {
             $count = if ($global:ioRoute -eq 'inline') { 1000 } else { 500 }
             '<Results><TimeSpan><TestTimeSeconds>5.00</TestTimeSeconds><Latency>' +

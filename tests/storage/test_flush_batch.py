@@ -6,7 +6,11 @@ import random
 import pytest
 
 from pyiscsi_target.storage import flush_batch
-from pyiscsi_target.storage.file import new_file
+from pyiscsi_target.storage.base import ImageKind
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.file import allocation, new_file
+from pyiscsi_target.storage.file.engine.blocking import BlockingFile
+from pyiscsi_target.storage.file.engine.flushes import Syncs
 from pyiscsi_target.storage.flush_batch import (
     COPY_FLUSH_S,
     FLUSH_S,
@@ -14,6 +18,7 @@ from pyiscsi_target.storage.flush_batch import (
     SEEK_BYTES,
     FlushBatch,
 )
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images import open_copy
 from pyiscsi_target.storage.images.convert import ImageWriter
 from pyiscsi_target.storage.images.merge import merge_into_parent
@@ -153,3 +158,31 @@ def test_rescued_file_is_synced_in_batches(flushes, source, tmp_path):
         flushes.count_flushes(open_copy, "sync_file")
         open_copy.copy_open_file(store.file, copy, space, lambda done, total: None, 0)
     assert flushes.batches == BATCHES
+
+
+@pytest.fixture
+def unsynced_mib(monkeypatch):
+    """How much each sync of an image has to write, on a file system without `fallocate`."""
+    flushes = TimedFlushes(monkeypatch)
+    monkeypatch.setattr(allocation, "fallocate", None)
+    flushes.count_writes(BlockingFile, "write_all")
+    monkeypatch.setattr(Syncs, "_submit", lambda *_: False)
+    flushes.count_flushes(BlockingFile, "sync")
+    return flushes.batches
+
+
+@pytest.mark.parametrize("image_format", [ImageFormat.RAW, ImageFormat.VHD, ImageFormat.VHDX])
+def test_zeroes_of_a_new_fixed_image_are_synced_in_batches(tmp_path, unsynced_mib, image_format):
+    create_image(tmp_path / "new", NewImage(image_format, ImageKind.FIXED, 32 * MIB))
+    assert sum(unsynced_mib) >= 32
+    assert max(unsynced_mib) < 16
+
+
+@pytest.mark.parametrize(("mib", "is_synced"), [(16, False), (32, True)])
+async def test_only_long_ranges_of_zeroes_are_synced_in_batches(
+    tmp_path, unsynced_mib, mib, is_synced
+):
+    create_image(tmp_path / "new.img", NewImage(ImageFormat.RAW, ImageKind.DYNAMIC, 32 * MIB))
+    async with open_image(tmp_path / "new.img", read_only=False) as store:
+        await store.write_zeroes(0, mib * MIB)
+        assert (sum(unsynced_mib) > mib / 2) == is_synced

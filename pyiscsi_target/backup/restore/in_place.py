@@ -160,7 +160,11 @@ class Overwriter(Estimate):
         await self._take_space(offset, ranges)
         for start, end in ranges:
             await self._store.write(offset + start, (data[start:end],))
-            self._unflushed.add(offset + start, end - start)
+            await self._count(offset + start, end - start)
+
+    async def _count(self, offset: int, length: int) -> None:
+        """Count a change, and flush if that fills the batch."""
+        self._unflushed.add(offset, length)
         if self._unflushed.is_full:
             with self._unflushed.flushing():
                 await self._store.flush()
@@ -174,6 +178,7 @@ class Overwriter(Estimate):
         async for run_start, run_end in self._nonzero_runs(start, end):
             await self._check_space()
             await zero(run_start, run_end - run_start)
+            await self._count(run_start, run_end - run_start)  # the store may have written zeroes
 
     @property
     def _zeroing_may_take_space(self) -> bool:

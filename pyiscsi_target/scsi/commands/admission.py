@@ -12,9 +12,8 @@ from ..scheduling.fault_injection import Fault
 from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, retry_command
 from ..task import Result, Task
 from .cache import synchronize_cache
-from .read_write import FUA, decode_extent, is_durable
+from .read_write import decode_extent
 from .row import ANY_TIME, BEFORE_ATTENTION, IN_PARTS, WHILE_LOST, WITHOUT_MEDIUM, CommandRow
-from .write_same import write_same, written_bytes
 
 
 def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
@@ -79,33 +78,13 @@ def data_length(lu: LogicalUnit, task: Task) -> int:
     return sum(map(len, task.data_out)) or min(blocks * lu.block_size, task.data_in_limit)
 
 
-def write_back_bytes(lu: LogicalUnit, task: Task, row: CommandRow) -> int:
-    """Return how much room a WRITE_BACK command needs under the write-back limit, which may be 0.
-
-    Raises ScsiError for a bad CDB.
-    """
-    if row.handler is write_same:
-        length = written_bytes(lu, task)
-    else:
-        fua = task.cdb[1] & FUA if row.length > 6 else 0  # in WRITE(6), that bit is part of the LBA
-        length = 0 if is_durable(lu, task, fua) else data_length(lu, task)
-    return length if length >= lu.tasks.write_back.min_bytes else 0
-
-
-async def run_later(
-    lu: LogicalUnit, task: Task, row: CommandRow, faults: list[Fault], dirty_bytes: int = 0
-) -> Result:
-    """Run a QUEUED task once it is neither delayed nor blocked.
-
-    `dirty_bytes` is the result of `write_back_bytes`.
-    """
+async def run_later(lu: LogicalUnit, task: Task, row: CommandRow, faults: list[Fault]) -> Result:
+    """Run a QUEUED task once it is neither delayed nor blocked."""
     for fault in faults:
         await lu.faults.delay(task, fault)
     if row.accesses_blocks:
         await lu.rate_limits.acquire(task, data_length(lu, task))
-    if dirty_bytes:
-        await lu.tasks.write_back.acquire(task, dirty_bytes)
-    await lu.tasks.wait_until_unblocked(task)
+    await lu.tasks.wait_for_room(task, row.dirty_bytes(lu, task))
     check_state(lu, task, row)  # the state may have changed meanwhile
     for fault in faults:
         fault.fail(decode_extent(task.cdb)[0], lu.block_size)

@@ -17,8 +17,6 @@ from .read_write import (
     lba_out_of_range,
     read_back,
     whole_blocks,
-    write,
-    write_now,
 )
 from .verify import first_difference
 
@@ -28,8 +26,8 @@ _ORWRITE_PART_BYTES = 256 * 1024  # one part takes about a millisecond
 async def _write(lu: LogicalUnit, task: Task, lba: int, data: list[Buffer]) -> None:
     durable = is_durable(lu, task, task.cdb[1] & FUA)
     lu.statistics.write_bytes += sum(map(len, data))
-    if durable or not write_now(lu, lba * lu.block_size, data):
-        await write(lu, lba * lu.block_size, data, durable=durable)
+    if durable or not lu.store.write_now(lba * lu.block_size, data):
+        await lu.store.write(lba * lu.block_size, data, durable=durable)
 
 
 # COMPARE AND WRITE (SBC-4 clause 5.3): NUMBER OF LOGICAL BLOCKS is byte 13

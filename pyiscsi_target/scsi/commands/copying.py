@@ -29,11 +29,10 @@ from .. import limits
 from ..logical_unit import LogicalUnit, units_of
 from ..reservations import Access
 from ..scheduling.queue_slots import stop_waiting
-from ..scheduling.write_back import Change
 from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, StatusError
 from ..task import PART_OF_COPY, CopyResult, Nexus, Outcome, Result, Task, TaskAborted, fresh_buffer
 from .admission import run_later
-from .read_write import decode_extent, flush, is_durable, write
+from .read_write import decode_extent, flush, is_durable
 from .row import BEFORE_ATTENTION, CommandRow
 
 PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # how much a copy holds in memory at a time
@@ -103,20 +102,13 @@ async def copy(
     """
     reader = _Side(task, what.source, what.from_bytes, _READ)
     writer = _Side(task, what.destination, what.to_bytes, _WRITE)
-    pieces = what.destination.tasks.copied_pieces
     backwards = what.overlaps and what.from_bytes < what.to_bytes
 
     async def piece(done: int) -> int:
         by_store = not (what.overlaps or reader.accesses_blocks or writer.accesses_blocks)
         length = min(what.length_bytes - done, STORE_PIECE_BYTES if by_store else PIECE_BYTES)
         offset = what.length_bytes - done - length if backwards else done
-        await pieces.acquire(writer)
-        try:
-            if not await writer.wait_for_room(deadline_s):
-                return 0
-            copied = await _copy_piece(reader, writer, offset, length, before_read, by_store)
-        finally:
-            pieces.release(writer)
+        copied = await _copy_piece(reader, writer, offset, length, before_read, by_store)
         count(copied)
         return copied
 
@@ -134,14 +126,9 @@ async def zero(
         length = min(length_bytes - done, limit_bytes)
 
         async def work() -> None:
-            if lu.thin:
-                await lu.store.deallocate(to_bytes + done, length)
-            else:
-                await lu.store.write_zeroes(to_bytes + done, length)
-                lu.tasks.write_back.add(to_bytes + done, length, Change.ZEROES)
+            change = lu.store.deallocate if lu.thin else lu.store.write_zeroes
+            await change(to_bytes + done, length)
 
-        if not (lu.thin or await writer.wait_for_room(deadline_s)):
-            return 0
         await writer.do(done, length, work)
         return length
 
@@ -161,20 +148,26 @@ async def _in_pieces(
     of `sides` is the destination.
     """
     writer, done = sides[-1], 0
+    pieces = writer.lu.tasks.copied_pieces
 
     def abort() -> None:
         for side in sides:
             side.lu.abort([side])
         # Free the destination's slot now, so that a source that hangs does not delay copies from
         # other disks.
-        writer.lu.tasks.copied_pieces.release(writer)
+        pieces.release(writer)
 
     task.on_abort = abort
     try:
         while done < length_bytes:
             if task.aborted:
                 raise TaskAborted
-            done += await piece(done)
+            await pieces.acquire(writer)
+            try:
+                if await writer.wait_for_room(deadline_s):
+                    done += await piece(done)
+            finally:
+                pieces.release(writer)
             await sleep(0)
             if monotonic() >= deadline_s:
                 break
@@ -218,7 +211,7 @@ async def _copy_piece(
 
     await reader.do(offset, length, read)
     if data:
-        await writer.do(offset, len(data), lambda: write(destination, to_bytes, [data]))
+        await writer.do(offset, len(data), lambda: destination.store.write(to_bytes, [data]))
     destination.statistics.copied_bytes += copied or len(data)
     return copied or len(data)
 
@@ -248,17 +241,19 @@ class _Side(Task):
     async def wait_for_room(self, deadline_s: float) -> bool:
         """Wait until the write-back limit allows a piece. Return False at the deadline.
 
-        The piece holds no room, or a source that hangs would delay the destination's other writes.
+        The piece keeps no room, or a source that hangs would delay the destination's other writes.
         Raises TaskAborted.
         """
         write_back = self.lu.tasks.write_back
-        if write_back.has_room or deadline_s == inf:
-            return await write_back.acquire(self, 0)
-        timer = get_running_loop().call_later(deadline_s - monotonic(), stop_waiting, self)
+        timer = None
+        if deadline_s < inf:
+            timer = get_running_loop().call_later(deadline_s - monotonic(), stop_waiting, self)
         try:
-            return await write_back.acquire(self, 0)
+            return await write_back.acquire(self, PIECE_BYTES)
         finally:
-            timer.cancel()
+            write_back.release(self)
+            if timer is not None:
+                timer.cancel()
 
     async def do(self, offset: int, length: int, work: Callable[[], Awaitable[None]]) -> None:
         """Admit a READ or WRITE of a part of the copied range, and then run `work` as its I/O.
@@ -344,7 +339,6 @@ class _Destination(FilterStore):
 
     async def write_zeroes(self, offset_bytes: int, length_bytes: int) -> None:
         await self._change(lambda *at: self.inner.write_zeroes(*at), offset_bytes, length_bytes)
-        self._writer.lu.tasks.write_back.add(offset_bytes, length_bytes, Change.ZEROES)
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
         copied = 0
@@ -354,7 +348,6 @@ class _Destination(FilterStore):
             copied = await self.inner.receive(fd, from_bytes, offset_bytes, length_bytes)
 
         await self._change(receive, offset_bytes, length_bytes)
-        self._writer.lu.tasks.write_back.add(offset_bytes, copied, Change.KERNEL_COPY)
         return copied
 
     async def _change(

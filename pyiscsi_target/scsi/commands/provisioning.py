@@ -12,12 +12,14 @@ from ...storage.base import Provisioning, end_of, whole_blocks
 from .. import limits
 from ..disk_limits import unmap_granularity
 from ..logical_unit import LogicalUnit
-from ..sense import invalid_parameter_field, parameter_list_length_error
+from ..sense import invalid_parameter_field, parameter_list_length_error, retry_command
 from ..task import Outcome, Result, Task
+from .admission import check_state
 from .read_write import flush, is_durable, lba_out_of_range, parts_of
 
 ANCHOR = 0x01  # a bit in byte 1 of UNMAP's CDB
 _ANCHOR_PART_BYTES = 1 << 27  # the command can be aborted between two parts
+_UNMAP_PART_BYTES = 32 << 20  # an UNMAP reserves room under the write-back limit for this much
 
 # SBC-4 tables 120 and 121
 UNMAP_HEADER = Struct(
@@ -34,6 +36,19 @@ _pack_lba_status = struct.Struct(">QIB3x").pack
 _LBA_STATUS_LENGTH = 16
 _BLOCKS_MAX = 0xFFFF_FFFF
 _EXTENTS_MAX = 1024  # per GET LBA STATUS, even if the allocation length has room for more
+
+
+def zeroed_bytes(lu: LogicalUnit, length_bytes: int) -> int:
+    """Return how many bytes the store may write to zero or unmap this many.
+
+    A store that anchors writes only its tables. Any other may have to write the zeroes.
+    """
+    return 1 if lu.store.capabilities.anchors else length_bytes
+
+
+def unmapped_bytes(lu: LogicalUnit, task: Task) -> int:
+    """Return how many bytes the store may write for one part of an UNMAP."""
+    return zeroed_bytes(lu, _UNMAP_PART_BYTES)
 
 
 def unmap(lu: LogicalUnit, task: Task) -> Outcome:
@@ -76,8 +91,12 @@ def _parse_unmap_list(lu: LogicalUnit, data: bytes) -> list[tuple[int, int]]:
 async def _unmap(
     lu: LogicalUnit, task: Task, extents: list[tuple[int, int]], length: int
 ) -> Result:
-    size = lu.block_size
+    size, part_bytes = lu.block_size, 0
     for lba, blocks in extents:
+        if part_bytes >= _UNMAP_PART_BYTES:
+            await _wait_for_next_part(lu, task)
+            part_bytes = 0
+        part_bytes += zeroed_bytes(lu, blocks * size)
         async with lu.ranges.hold(task, lba, lba + blocks):
             if task.cdb[1] & ANCHOR:
                 await anchor(lu, task, lba, blocks)
@@ -87,6 +106,20 @@ async def _unmap(
     if extents and is_durable(lu, task):
         await flush(lu)
     return Result(data_out_length=length)
+
+
+async def _wait_for_next_part(lu: LogicalUnit, task: Task) -> None:
+    """Reserve room again, as a QUEUED task if the UNMAP must wait. Raises if it may not go on."""
+    lu.tasks.write_back.release(task)
+    if lu.tasks.write_back.try_acquire(task, _UNMAP_PART_BYTES):
+        return
+    lu.tasks.check_may_continue(task)  # first, because a queued task is no longer stale
+    size = lu.block_size, lu.block_count
+    lu.tasks.queue(task)
+    await lu.tasks.wait_for_room(task, _UNMAP_PART_BYTES)
+    check_state(lu, task, task.row)
+    if size != (lu.block_size, lu.block_count):
+        raise retry_command()
 
 
 async def anchor(lu: LogicalUnit, task: Task, lba: int, blocks: int) -> None:

@@ -10,10 +10,8 @@ from collections.abc import Iterator, Sequence
 from time import monotonic
 
 from ...storage.base import StorageError
-from ...storage.blocks.buffers import all_zero
 from ..limits import INLINE_READ_MAX_BYTES
 from ..logical_unit import LogicalUnit
-from ..scheduling.write_back import Change
 from ..sense import Asc, ScsiError, SenseKey, invalid_cdb_field, wrong_data_out_length
 from ..task import Buffer, Outcome, Result, Task, fresh_buffer
 
@@ -138,8 +136,7 @@ async def _read_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: i
 async def flush(lu: LogicalUnit) -> None:
     """Flush the store. A failure is reported as a write error, whatever the command is."""
     try:
-        with lu.tasks.write_back.flushing():
-            await lu.store.flush()
+        await lu.store.flush()
     except StorageError as error:
         raise lu.storage_failure(error, writing=True) from error
 
@@ -214,7 +211,7 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
     statistics.write_commands += 1
     statistics.write_bytes += length
     must_wait = is_durable(lu, task, fua) or lu.ranges.conflicts(lba, lba + blocks, True)
-    if not must_wait and (not data or write_now(lu, lba * size, data)):
+    if not must_wait and (not data or lu.store.write_now(lba * size, data)):
         return Result(0, None, b"", length)
     return _write_later(lu, task, lba, blocks, fua)
 
@@ -224,27 +221,14 @@ async def _write_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: 
     async with lu.ranges.hold(task, lba, lba + blocks):
         data = whole_blocks(task.data_out, length, lu.block_size)
         if data:
-            await write(lu, lba * lu.block_size, data, durable=is_durable(lu, task, fua))
+            await lu.store.write(lba * lu.block_size, data, durable=is_durable(lu, task, fua))
     return Result(data_out_length=length)
 
 
-def write_now(lu: LogicalUnit, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-    """Call the store's `write_now`, and count the data for the write-back limit."""
-    is_written = lu.store.write_now(offset_bytes, data)
-    if is_written:
-        lu.tasks.write_back.add(offset_bytes, sum(map(len, data)))
-    return is_written
-
-
-async def write(
-    lu: LogicalUnit, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
-) -> None:
-    """Call the store's `write`, and count the data for the write-back limit."""
-    await lu.store.write(offset_bytes, data, durable=durable)
-    write_back, length_bytes = lu.tasks.write_back, sum(map(len, data))
-    if not durable and length_bytes >= write_back.min_bytes:
-        # Images drop zeroes for blocks that they have not allocated.
-        write_back.add(offset_bytes, length_bytes, Change.ZEROES if all_zero(data) else Change.DATA)
+def cached_bytes(lu: LogicalUnit, task: Task) -> int:
+    """Return how much of a command's data-out can stay in the page cache."""
+    fua = task.cdb[1] & FUA if task.row.length > 6 else 0  # in WRITE(6), that bit is in the LBA
+    return 0 if is_durable(lu, task, fua) else sum(map(len, task.data_out))
 
 
 def is_durable(lu: LogicalUnit, task: Task, fua: int = 0) -> bool:

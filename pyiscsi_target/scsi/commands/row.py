@@ -29,7 +29,6 @@ IN_PARTS = 0x20  # a long command, which runs in parts (`TaskSet.part`)
 THIN_ONLY = 0x10  # only thin disks (LBPME=1) support the command
 COPY_ONLY = 0x40  # only disks with copy offload support the command
 ODX_ONLY = 0x80  # only disks with ODX support the command
-WRITE_BACK = 0x100  # the command may leave dirty data (`admission.write_back_bytes`)
 
 _OPERATIONS = {Access.READS: "read", Access.WRITES: "write"}
 
@@ -46,6 +45,8 @@ class CommandRow:
     - `access`: what the command does to the disk, and so which reservations forbid it
     - `never_conflicts`: whether a CDB is allowed under any reservation, whatever `access` says
     - `data_out`: returns the data-out length of a CDB; raises ScsiError if the CDB is invalid
+    - `dirty_bytes`: returns the most dirty data that a task can leave, for which it needs room
+      under the write-back limit; raises ScsiError if the CDB is invalid
     - `timeout_s`: the recommended timeout
     - `thin_bits`, `anchor_bits`: the bits of byte 1 that need LBPME=1 or ANC_SUP=1
     - `ignored`: reserved bits that are accepted anyway, in the same form as `cdb`
@@ -57,6 +58,7 @@ class CommandRow:
     access: Access
     flags: int = 0
     data_out: DataOutLength | None = None
+    dirty_bytes: Callable[[LogicalUnit, Task], int] = lambda lu, task: 0
     timeout_s: int = 30
     never_conflicts: Callable[[bytes], bool] | None = None
     thin_bits: int = 0

@@ -3,10 +3,9 @@
 from ...storage.blocks.buffers import all_zero
 from .. import limits
 from ..logical_unit import LogicalUnit
-from ..scheduling.write_back import Change
 from ..sense import invalid_cdb_field, wrong_data_out_length
 from ..task import Outcome, Result, Task
-from .provisioning import anchor
+from .provisioning import anchor, zeroed_bytes
 from .read_write import (
     decode_extent,
     flush,
@@ -14,8 +13,6 @@ from .read_write import (
     lba_out_of_range,
     parts_of,
     too_many_blocks,
-    write,
-    write_now,
 )
 
 ANCHOR = 0x10
@@ -51,10 +48,10 @@ def _extent(lu: LogicalUnit, cdb: bytes) -> tuple[int, int]:
 
 
 def written_bytes(lu: LogicalUnit, task: Task) -> int:
-    """Return how many bytes a WRITE SAME writes: none if it unmaps. Raises ScsiError."""
+    """Return how many bytes a WRITE SAME may write. Raises ScsiError."""
     _, blocks = _extent(lu, task.cdb)
-    if task.cdb[1] & UNMAP and all_zero(task.data_out):
-        return 0
+    if all_zero(task.data_out):
+        return zeroed_bytes(lu, blocks * lu.block_size)
     return blocks * lu.block_size
 
 
@@ -82,8 +79,6 @@ async def _write_same(lu: LogicalUnit, task: Task, lba: int, blocks: int) -> Res
             zero = lu.store.deallocate if task.cdb[1] & UNMAP else lu.store.write_zeroes
             async with lu.tasks.part(task):
                 await zero(lba * size, blocks * size)
-            if not task.cdb[1] & UNMAP:
-                lu.tasks.write_back.add(lba * size, blocks * size, Change.ZEROES)
         if is_durable(lu, task):
             await flush(lu)
     return Result(data_out_length=_data_length(lu, task.cdb))
@@ -94,6 +89,6 @@ async def _repeat(lu: LogicalUnit, task: Task, lba: int, blocks: int, pattern: b
         offset = part.start * lu.block_size
         async with lu.tasks.part(task):
             repeated = [pattern * len(part)]
-            if not write_now(lu, offset, repeated):
-                await write(lu, offset, repeated)
+            if not lu.store.write_now(offset, repeated):
+                await lu.store.write(offset, repeated)
             del repeated  # free the buffer before yielding to other commands

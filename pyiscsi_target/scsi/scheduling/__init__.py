@@ -31,7 +31,7 @@ next three groups, and RUNNING in the last. An abort ends every wait, except tha
       a slot for a piece to copy   another copy ends its piece        commands.copying
       the store                    the I/O completes                  (storage)
 
-A QUEUED task has not touched the medium. It is checked again before it runs
+A QUEUED task is not using the medium. It is checked again before it runs
 (`commands.admission.check_state`), so a PREEMPT or a quiesce waits only for RUNNING tasks. A
 write whose nexus was fenced during any wait fails, even if the fence is gone (`Task.fenced_from`).
 """

@@ -121,7 +121,7 @@ class TaskSet:
     def finish(self, task: Task) -> None:
         """Remove a task that has ended, if it is in the set."""
         task.state = _DONE
-        if task in self.write_back.admitted:
+        if task in self.write_back.reserved:
             self.write_back.release(task)
         if task not in self.unfinished:
             return
@@ -181,6 +181,15 @@ class TaskSet:
         if task.aborted:
             raise TaskAborted
         task.state = TaskState.RUNNING
+
+    async def wait_for_room(self, task: Task, dirty_bytes: int) -> None:
+        """Like `wait_until_unblocked`, but also reserve room under the write-back limit."""
+        await self.write_back.acquire(task, dirty_bytes)
+        while self.is_blocked(task):
+            await self.wait_until_unblocked(task)  # which gives the room up
+            self.queue(task)
+            await self.write_back.acquire(task, dirty_bytes)
+        await self.wait_until_unblocked(task)
 
     async def acquire_slot(self, task: Task, slots: Slots) -> bool:
         """Wait until the task may run and has a queue slot. Raises TaskAborted.

@@ -196,9 +196,6 @@ class BlockImage(BlockReader):
                 await self.file.write(file_offset + start, data, durable=durable)
             return durable
 
-    async def write_back(self) -> None:
-        await self.file.flush()
-
     async def _reads_zero(self, block: int, start: int, end: int) -> bool:
         """Return whether the range is unallocated and known to read as zeroes."""
         pieces = await self._known_pieces(block, start, end)

@@ -62,7 +62,7 @@ def work_in_pauses(unit):
             work["bytes"] += len(frame.f_locals["into"])
         elif event == "call" and frame.f_code is BlockingFile._write_all.__code__:
             work["bytes"] += sum(map(len, frame.f_locals["data"]))
-        elif event == "call" and frame.f_code is BlockingFile._zero_range.__code__:
+        elif event == "call" and frame.f_code is BlockingFile._zero_units.__code__:
             work["bytes"] += frame.f_locals["length_bytes"]
         return trace
 
@@ -129,7 +129,7 @@ async def test_replaced_tables_are_freed_without_a_garbage_collection(tmp_path, 
 @SUFFIXES
 async def test_hosts_run_while_a_fixed_image_is_expanded(tmp_path, suffix, monkeypatch):
     """That happens in a resize, and when the snapshot from before a resize is deleted."""
-    zeroing, resume, zero_range = Event(), Event(), BlockingFile._zero_range
+    zeroing, resume, zero_range = Event(), Event(), BlockingFile._zero_units
 
     def slowly(file, *arguments):
         if not resume.is_set() and not zeroing.is_set():
@@ -155,7 +155,7 @@ async def test_hosts_run_while_a_fixed_image_is_expanded(tmp_path, suffix, monke
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         peer = await live.log_in()
         resume.set()
-        monkeypatch.setattr(BlockingFile, "_zero_range", slowly)
+        monkeypatch.setattr(BlockingFile, "_zero_units", slowly)
         await runs_during(other_request(live, "resize", disk="data", size_bytes=64 * MIB))
         await request(live, "snapshot", "one")
         await other_request(live, "resize", disk="data", size_bytes=96 * MIB)

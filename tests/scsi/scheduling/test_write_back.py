@@ -1,6 +1,7 @@
-"""The write-back limit, with a clock that the test sets and a store whose flushes it ends."""
+"""The write-back limit: its batches, and which commands wait. See also `test_slow_drives.py`."""
 
 import asyncio
+import errno
 import time
 from dataclasses import replace
 
@@ -10,21 +11,13 @@ from hypothesis import strategies as st
 
 from pyiscsi_target.client.cdbs import read_16, synchronize_cache_10, write_16
 from pyiscsi_target.scsi import limits
-from pyiscsi_target.scsi.device_server import execute
+from pyiscsi_target.scsi.commands.table import COMMANDS
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
-from pyiscsi_target.scsi.scheduling import write_back
-from pyiscsi_target.scsi.scheduling.write_back import FLUSH_S, MAX_BYTES, MIN_BYTES, MIN_REGIONS
+from pyiscsi_target.scsi.scheduling import drive_estimate
+from pyiscsi_target.scsi.scheduling.drive_estimate import MAX_BYTES, MIN_REGIONS, SYNC_S
 from pyiscsi_target.scsi.sense import Asc, SenseKey
-from pyiscsi_target.scsi.settings import DiskSettings
-from pyiscsi_target.scsi.task import Result, Status, TaskAttribute
-from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
-from tests.support.protocol.extended_copy import (
-    copy_list,
-    extended_copy,
-    make_named_disk,
-    named,
-    segment,
-)
+from pyiscsi_target.scsi.task import Status, TaskAttribute
+from pyiscsi_target.storage.base import Extent, NoThread, Provisioning, StorageFault
 from tests.support.protocol.token_copy import (
     ZERO_TOKEN,
     parse_information,
@@ -32,140 +25,28 @@ from tests.support.protocol.token_copy import (
     receive_information,
     write_using_token,
 )
+from tests.support.storage import limited_disk
 from tests.support.storage.images import GIB, KIB, MIB
-from tests.support.storage.logical_unit import data_of, make_nexus, sense_of, settle, task_for
-from tests.support.storage.store import MemoryStore
+from tests.support.storage.limited_disk import (
+    BATCH_MIB,
+    BLOCK,
+    HOST,
+    MEGABYTE,
+    MIB_BLOCKS,
+    ODX,
+    PAGE,
+    unmap,
+    write_same,
+)
+from tests.support.storage.logical_unit import data_of, make_nexus, sense_of, settle
 from tests.support.system.clock import ManualClock
 
-HOST, OTHER = make_nexus(), make_nexus("iqn.2026-11.lab.example:node2")
-MIB_BLOCKS = MIB // 512
-BATCH_MIB = MIN_BYTES // MIB
-BLOCK, PAGE, MEGABYTE = b"x" * 512, b"x" * 4 * KIB, b"x" * MIB
-ODX = DiskSettings(odx=True)
+disk, make_disk = limited_disk.disk, limited_disk.make_disk
+without_probes = limited_disk.without_probes
+pytestmark = pytest.mark.usefixtures("without_probes")
 
-
-class Drive(MemoryStore):
-    """A store without content. Each flush waits until the test ends it."""
-
-    def __init__(self):
-        super().__init__(1024 * GIB)
-        self.running_flushes = []
-        self.shares_blocks = False
-
-    def _get(self, offset_bytes, into):
-        into[:] = MEGABYTE[: len(into)]
-
-    def _put(self, offset_bytes, data):
-        pass
-
-    async def flush(self):
-        await super().flush()
-        self.running_flushes.append(ended := asyncio.get_running_loop().create_future())
-        await ended
-
-    async def share(self, offset_bytes, length_bytes, destination, at_bytes):
-        if not self.shares_blocks:
-            return 0
-        return await destination.receive(-1, offset_bytes, at_bytes, length_bytes)
-
-    async def receive(self, fd, from_bytes, offset_bytes, length_bytes):
-        self.log.append(("write", offset_bytes, length_bytes))
-        return length_bytes
-
-
-class Disk:
-    """A limited disk on a `Drive`."""
-
-    def __init__(self, settings=ODX, **options):
-        self.now_s = 0.0
-        self.lu = make_named_disk(1, settings, **options)
-        self.drive = Drive()
-        self.lu.take_store(self.drive, settings)
-        self.limit = self.lu.tasks.write_back
-        self.limit.start(self.lu.flush_in_background)
-        self._next_mib = 0
-        HOST.luns, HOST.copies = {0: self.lu}, {}
-
-    def send(self, cdb, data=b"", *, nexus=HOST, attribute=TaskAttribute.SIMPLE):
-        """Start a command, and return a future for its result."""
-        self.last_task = task_for(nexus, cdb, [data] if data else (), attribute)
-        outcome = execute(self.lu, self.last_task)
-        if not isinstance(outcome, Result):
-            return asyncio.ensure_future(outcome)
-        done = asyncio.get_running_loop().create_future()
-        done.set_result(outcome)
-        return done
-
-    def write(self, data=MEGABYTE, **options):
-        """Write to a region that has not been written yet."""
-        self._next_mib += 1
-        return self.send(write_16(self._next_mib * MIB_BLOCKS, len(data) // 512), data, **options)
-
-    async def fill(self, data=MEGABYTE):
-        """Write until a flush begins, and return how many writes that took."""
-        flushes, count = self.drive.flushes, 0
-        while self.drive.flushes == flushes:
-            assert count < 10_000, "no flush has begun"
-            assert self.write(data).done()
-            count += 1
-            if not self.limit.has_room:
-                await settle()
-        return count
-
-    async def block(self):
-        """Fill one batch, whose flush keeps running, and then the next."""
-        await self.fill()
-        while self.limit.has_room:
-            assert self.write().done()
-
-    async def end_flush(self, after_s=FLUSH_S, error=None):
-        await settle()
-        self.now_s += after_s
-        ended = self.drive.running_flushes.pop(0)
-        ended.set_exception(error) if error else ended.set_result(None)
-        await settle()
-
-    async def drain(self):
-        await settle()
-        while self.drive.running_flushes:
-            await self.end_flush()
-
-    async def prove_to_be_an_ssd(self):
-        for _ in range(2):
-            await self.fill(PAGE)
-            await self.end_flush(0.01)
-
-    @property
-    def written_mib(self):
-        requests = self.drive.requests("write") + self.drive.requests("write_zeroes")
-        return sum(length for _, length in requests) // MIB
-
-
-@pytest.fixture
-async def make_disk(monkeypatch):
-    disks = []
-
-    def make(*arguments, **options):
-        disks.append(disk := Disk(*arguments, **options))
-        monkeypatch.setattr(write_back, "monotonic", lambda: disk.now_s)
-        return disk
-
-    yield make
-    for disk in disks:
-        await disk.drain()
-        assert not disk.lu.tasks.unfinished
-        assert not disk.limit.admitted
-        assert disk.limit.has_room
-        assert disk.lu.tasks.oldest_s() is None
-
-
-@pytest.fixture
-async def disk(make_disk):
-    return make_disk()
-
-
-def write_same(mib, *, first_mib=0, flags=0):
-    return f"93 {flags:02x} {first_mib * MIB_BLOCKS:016x} {mib * MIB_BLOCKS:08x}"
+OTHER = make_nexus("iqn.2026-11.lab.example:node2")
+HELD = Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, HOST.key)
 
 
 # The size of a batch
@@ -177,36 +58,36 @@ def write_same(mib, *, first_mib=0, flags=0):
 @pytest.mark.parametrize("speedup", [1, 4])
 async def test_batch_grows_to_what_the_drive_writes_in_time(disk, data, count, speedup):
     assert await disk.fill(data) == count
-    await disk.end_flush(FLUSH_S / speedup)
+    await disk.end_sync(SYNC_S / speedup)
     assert await disk.fill(data) == pytest.approx(count * speedup, abs=1)
 
 
 async def test_batch_shrinks_after_a_slow_flush(disk):
     await disk.fill()
-    await disk.end_flush(0)
-    assert await disk.fill() == BATCH_MIB * write_back.MAX_GROWTH
-    await disk.end_flush(8 * FLUSH_S)
+    await disk.end_sync(0)
+    assert await disk.fill() == BATCH_MIB * drive_estimate.MAX_GROWTH
+    await disk.end_sync(8 * SYNC_S)
     assert await disk.fill() == pytest.approx(2 * BATCH_MIB, abs=1)
 
 
 async def test_batch_is_limited_even_on_the_fastest_drive(disk):
     for _ in range(3):
         count = await disk.fill()
-        await disk.end_flush(0)
+        await disk.end_sync(0)
     assert count * MIB == MAX_BYTES
 
 
 async def test_scattered_writes_do_not_raise_the_limit_for_a_copy(disk):
     await disk.fill(PAGE)
-    await disk.end_flush(FLUSH_S / 8)
+    await disk.end_sync(SYNC_S / 8)
     assert await disk.fill() == BATCH_MIB
 
 
 async def test_quick_flush_after_a_trickle_does_not_raise_the_limit(disk):
     disk.write()
-    disk.now_s += 60  # the kernel writes the data back meanwhile
+    disk.clock.now_s += 60  # the kernel writes the data back meanwhile
     await disk.fill()
-    await disk.end_flush(0)
+    await disk.end_sync(0)
     assert await disk.fill() == BATCH_MIB
 
 
@@ -214,39 +95,29 @@ async def test_rewritten_pages_count_once(disk):
     for _ in range(3 * BATCH_MIB):
         disk.send(write_16(9, MIB_BLOCKS), MEGABYTE)
     await settle()
-    assert not disk.drive.flushes
+    assert not disk.file.flushes
 
 
-@pytest.mark.parametrize("how", ["WRITE SAME", "WRITE", "kernel copy"])
-async def test_changes_that_may_be_free_do_not_raise_the_limit_for_data(disk, how):
-    disk.drive.shares_blocks = True
-    disk.drive.slow = {"write"}  # like an unallocated block, which declines inline writes
-    if how == "WRITE SAME":
-        await disk.send(write_same(BATCH_MIB), bytes(512))
-    elif how == "WRITE":
-        await disk.write(bytes(MIN_BYTES))
-    else:
-        await start_extended_copy(disk, BATCH_MIB)
-    await disk.end_flush(0)
-    disk.drive.slow = ()
+async def test_kernel_copy_fills_a_batch_but_does_not_raise_the_limit(disk):
+    disk.file.shares_blocks = True
+    await disk.extended_copy(BATCH_MIB)
+    await disk.end_sync(0)
     assert await disk.fill() == BATCH_MIB
 
 
-async def test_failed_writes_are_not_counted(disk):
-    disk.drive.failing = {"write"}
-    for _ in range(3 * BATCH_MIB):
-        assert (await disk.write()).status == Status.CHECK_CONDITION
-    assert not disk.drive.flushes
-
-
-async def test_failed_flush_is_reported_and_changes_no_limit(disk):
+async def test_failed_sync_is_reported_and_no_write_waits_for_another(disk):
     await disk.block()
-    waiting = disk.write()
-    await disk.end_flush(0, StorageError(StorageFault.MEDIUM, "lost"))
-    assert waiting.done()
-    assert disk.lu.monitor.last_failure[0] == "lost"
-    await disk.drain()
-    assert await disk.fill() == BATCH_MIB - 1
+    waiting = [disk.write() for _ in range(3 * BATCH_MIB)]
+    await disk.end_sync(0, OSError(errno.EIO, "lost"))
+    await asyncio.gather(*waiting)
+    assert "lost" in disk.lu.monitor.last_failure[0]
+    assert disk.file.flushes == 1
+
+
+async def test_sync_that_could_not_run_changes_no_limit(disk):
+    await disk.fill()
+    await disk.end_sync(0, NoThread(StorageFault.MEDIUM, "no thread"))
+    assert await disk.fill() == BATCH_MIB
 
 
 async def test_flushes_of_a_node_empty_the_batch(disk):
@@ -254,9 +125,9 @@ async def test_flushes_of_a_node_empty_the_batch(disk):
         for _ in range(BATCH_MIB - 1):
             disk.write()
         flush = disk.send(synchronize_cache_10())
-        await disk.end_flush()
+        await disk.end_sync()
         assert flush.done()
-    assert disk.drive.flushes == 3
+    assert disk.file.flushes == 3
 
 
 async def test_overlapping_flushes_of_a_node_do_not_lift_the_limit(disk):
@@ -271,10 +142,16 @@ async def test_overlapping_flushes_of_a_node_do_not_lift_the_limit(disk):
 # SSDs
 
 
+async def prove_to_be_an_ssd(disk):
+    for _ in range(2):
+        await disk.fill(PAGE)
+        await disk.end_sync(0.01)
+
+
 async def test_only_small_writes_to_an_ssd_are_exempt(disk):
-    await disk.prove_to_be_an_ssd()
+    await prove_to_be_an_ssd(disk)
     await disk.fill()
-    await disk.end_flush(0)
+    await disk.end_sync(0)
     await disk.block()
     assert disk.write(PAGE).done()
     assert not disk.write(PAGE * 16).done()
@@ -282,12 +159,12 @@ async def test_only_small_writes_to_an_ssd_are_exempt(disk):
 
 @pytest.mark.parametrize("reason", ["slow flush", "reopened"])
 async def test_exemption_ends(disk, reason):
-    await disk.prove_to_be_an_ssd()
+    await prove_to_be_an_ssd(disk)
     if reason == "reopened":
-        disk.limit.start(disk.lu.flush_in_background)
+        disk.reopen()
     else:
         disk.send(synchronize_cache_10())
-        await disk.end_flush(5)
+        await disk.end_sync(5)
     assert await disk.fill(PAGE) == MIN_REGIONS
 
 
@@ -295,8 +172,8 @@ async def test_exemption_ends(disk, reason):
 async def test_slow_drive_is_never_exempt(disk, pages, write_s):
     for _ in range(4):
         count = await disk.fill(PAGE * pages)
-        await disk.end_flush(count * write_s)
-    assert count == write_back.SSD_REGIONS
+        await disk.end_sync(count * write_s)
+    assert count == drive_estimate.SSD_REGIONS
 
 
 # Which commands wait
@@ -309,6 +186,8 @@ CACHED = {
     "WRITE SAME(10)": ("41 00 00000000 00 0001", BLOCK),
     "WRITE SAME(16) of zeroes": (write_same(1), bytes(512)),
     "WRITE SAME(16) of a pattern with UNMAP": (write_same(1, flags=0x08), BLOCK),
+    "WRITE SAME(16) that unmaps": (write_same(1, flags=0x08), bytes(512)),
+    "UNMAP": unmap(1, 1),
     "COMPARE AND WRITE": ("89 00 0000000000000000 000000 01", BLOCK * 2),
     "ORWRITE(16)": ("8B 00 0000000000000000 00000001", BLOCK),
 }
@@ -316,7 +195,6 @@ NOT_CACHED = {
     "READ": (read_16(0, 1), b""),
     "FUA": (write_16(0, 1, fua=True), BLOCK),
     "WRITE AND VERIFY": ("2E 00 00000000 00 0001", BLOCK),
-    "WRITE SAME that unmaps": (write_same(1, flags=0x08), bytes(512)),
 }
 
 
@@ -326,20 +204,24 @@ async def test_only_commands_that_leave_dirty_data_wait(disk, name):
     command = disk.send(*(CACHED | NOT_CACHED)[name])
     await settle()
     assert command.done() == (name in NOT_CACHED)
-    await disk.end_flush()
+    await disk.end_sync()
     assert command.result().status == Status.GOOD
 
 
-@pytest.mark.parametrize("is_inline", [True, False])
-@pytest.mark.parametrize("name", [*CACHED, *NOT_CACHED])
-async def test_only_commands_that_leave_dirty_data_are_counted(make_disk, name, is_inline):
-    disk = make_disk()
-    for batch in disk.limit._batches:
-        batch.max_regions = 1
-    disk.drive.slow = () if is_inline else {"write"}
-    await disk.send(*(CACHED | NOT_CACHED)[name])
-    await settle()
-    assert disk.drive.flushes == (name in CACHED)
+def test_every_command_that_writes_is_limited_or_has_a_reason():
+    is_durable_or_waits_between_pieces = {
+        "WRITE AND VERIFY",
+        "WRITE USING TOKEN",
+    }
+    unlimited = [row for row in COMMANDS if row.writes and row.dirty_bytes.__name__ == "<lambda>"]
+    assert {row.name.partition("(")[0] for row in unlimited} == is_durable_or_waits_between_pieces
+
+
+async def test_unmap_that_only_punches_holes_does_not_wait_between_its_ranges(disk):
+    disk.file.capabilities = replace(disk.file.capabilities, anchors=True)
+    command = disk.unmap(4, 64, first_mib=1000)
+    await disk.block()
+    assert (await command).status == Status.GOOD
 
 
 async def test_burst_of_long_commands_is_admitted_one_batch_at_a_time(disk):
@@ -347,38 +229,30 @@ async def test_burst_of_long_commands_is_admitted_one_batch_at_a_time(disk):
     await commands[0]
     await settle()
     assert disk.written_mib == 16
-    await disk.end_flush()
+    await disk.end_sync()
     await commands[1]
     await settle()
     assert disk.written_mib == 32
-    while disk.lu.tasks.unfinished:
-        await disk.drain()
 
 
 async def test_waiting_writes_are_admitted_only_as_far_as_the_batch_has_room(disk):
     await disk.block()
     writes = [disk.write() for _ in range(3 * BATCH_MIB)]
-    await disk.end_flush()
+    await disk.end_sync()
     assert [write.done() for write in writes] == [n < BATCH_MIB for n in range(len(writes))]
-
-
-def start_extended_copy(disk, mib):
-    copied = segment(GIB // 512, 0, mib * MIB_BLOCKS, destination=0)
-    parameters = copy_list([named(disk.lu.identity.naa)], [copied])
-    return disk.send(extended_copy(parameters), parameters)
 
 
 @pytest.mark.parametrize("source", ["data", "shared data", "hole"])
 async def test_extended_copy_waits_between_its_pieces(make_disk, source):
     disk = make_disk(replace(ODX, thin=source != "hole"))
-    disk.drive.shares_blocks = source == "shared data"
+    disk.file.shares_blocks = source == "shared data"
     if source == "hole":
-        disk.drive.provisioning = [Extent(0, disk.drive.size_bytes, Provisioning.DEALLOCATED)]
-    copy = start_extended_copy(disk, 3 * BATCH_MIB)
+        disk.file.provisioning = [Extent(0, disk.file.size_bytes, Provisioning.DEALLOCATED)]
+    copy = disk.extended_copy(3 * BATCH_MIB)
     for _ in range(5):
         await settle()
     assert disk.written_mib == 2 * BATCH_MIB
-    await disk.end_flush()
+    await disk.end_sync()
     assert (await copy).status == Status.GOOD
 
 
@@ -409,20 +283,52 @@ async def test_odx_stops_waiting_at_its_deadline(make_disk, monkeypatch, is_zero
 # A waiting write is a queued task
 
 
+def start_preempt(disk, action="04"):
+    keys = (2).to_bytes(8) + (1).to_bytes(8) + bytes(8)
+    return disk.send(f"5F {action} 05 0000 00000018", keys, nexus=OTHER)
+
+
 @pytest.mark.parametrize("action", ["04", "05"], ids=["PREEMPT", "PREEMPT AND ABORT"])
 async def test_fencing_does_not_wait_and_the_write_never_runs(make_disk, action):
-    held = Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, HOST.key)
-    disk = make_disk(reservations=State({HOST.key: 1, OTHER.key: 2}, held))
+    disk = make_disk(reservations=State({HOST.key: 1, OTHER.key: 2}, HELD))
     await disk.block()
     disk.write()
-    start_extended_copy(disk, 1)
+    disk.extended_copy(1)
     await settle()
-    keys = (2).to_bytes(8) + (1).to_bytes(8) + bytes(8)
-    preempt = disk.send(f"5F {action} 05 0000 00000018", keys, nexus=OTHER)
+    preempt = start_preempt(disk, action)
     await settle()
     assert preempt.result().status == Status.GOOD
     await disk.drain()
     assert disk.written_mib == 2 * BATCH_MIB
+
+
+@pytest.mark.parametrize("state", ["waiting", "in the store"])
+async def test_fenced_unmap_changes_no_further_range(make_disk, state):
+    disk = make_disk(reservations=State({HOST.key: 1, OTHER.key: 2}, HELD))
+    await disk.fill()
+    if state == "in the store":
+        disk.file.slow = {"deallocate"}
+        disk.file.gate.clear()
+    command = disk.unmap(3, 32, first_mib=1000)
+    await settle()
+    preempt = start_preempt(disk)
+    await settle()
+    assert preempt.done() == (state == "waiting")
+    disk.file.gate.set()
+    await preempt
+    await disk.drain()
+    assert command.result().status == Status.RESERVATION_CONFLICT
+    assert len(disk.file.requests("deallocate")) == 1
+
+
+async def test_waiting_unmap_does_not_continue_beyond_the_end_of_a_disk_that_has_shrunk(disk):
+    await disk.fill()
+    command = disk.unmap(2, 32, first_mib=1000)
+    await settle()
+    disk.lu.block_count = MIB_BLOCKS
+    await disk.drain()
+    assert command.result().status != Status.GOOD
+    assert len(disk.file.requests("deallocate")) == 1
 
 
 async def test_aborted_write_ends_immediately(disk):
@@ -443,12 +349,12 @@ async def test_quiesce_waits_only_for_the_running_flush_and_no_other_starts(disk
     entering = asyncio.ensure_future(quiesce.__aenter__())
     await settle()
     assert not entering.done()
-    await disk.end_flush()
+    await disk.end_sync()
     assert entering.done()
-    assert (disk.drive.flushes, write.done()) == (1, False)
+    assert (disk.file.flushes, write.done()) == (1, False)
     await quiesce.__aexit__(None, None, None)
     await settle()
-    assert (disk.drive.flushes, write.done()) == (2, True)
+    assert (disk.file.flushes, write.done()) == (2, True)
 
 
 async def test_blocked_writes_leave_their_room_to_the_write_that_blocks_them(disk):
@@ -456,24 +362,24 @@ async def test_blocked_writes_leave_their_room_to_the_write_that_blocks_them(dis
     writes = [disk.write() for _ in range(BATCH_MIB)]
     await settle()
     with disk.lu.tasks.paused():
-        disk.limit.start(disk.lu.flush_in_background)  # admits the waiting writes
+        disk.reopen()  # admits the waiting writes
         await settle()
         writes.append(disk.write(attribute=TaskAttribute.HEAD_OF_QUEUE))
-    await settle()
+    await disk.drain()
     assert all(write.done() for write in writes)
 
 
 async def test_background_flush_that_hangs_is_the_disks_oldest_request(disk):
-    disk.now_s = 7.0
+    disk.clock.now_s = 7.0
     await disk.block()
     disk.write()
-    disk.now_s = 100.0
+    disk.clock.now_s = 100.0
     assert disk.lu.tasks.oldest_s() == 7.0
 
 
 @given(st.lists(st.tuples(st.integers(0, 8 * MIB_BLOCKS), st.integers(1, 3 * MIB_BLOCKS))))
 def test_batch_counts_each_dirty_page_and_region_once(writes):
-    batch, pages = write_back._Batch(), set()
+    batch, pages = drive_estimate.Batch(), set()
     for lba, blocks in writes:
         batch.add(lba * 512, blocks * 512)
         pages.update(range(lba // 8, (lba + blocks - 1) // 8 + 1))

@@ -8,13 +8,13 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 
 from ....util.durability import sync_file
 from ...base import Buffer, Extent, IoRoute, StorageError, StorageFault
-from ..allocation import PUNCH, ZERO, allocate_mode, make_sparse, room_to_grow, set_length
+from ..allocation import PUNCH, allocate_mode, make_sparse, room_to_grow, set_length
 from ..errors import storage_error
 from ..file_system import is_remote, skip_access_times, syncs_ranges
 from .calls import SeekingCalls, best_calls, missing_for_durable_writes, reopen
@@ -23,8 +23,14 @@ from .length import FileLength
 from .page_cache import direct_alignment
 from .range_extents import ExtentFinder
 
-_ZEROES = memoryview(bytes(64 * 1024))
-_ZERO_WRITE_BYTES = 1024 * 1024  # per system call
+_ZEROES = memoryview(bytes(1024 * 1024))  # what one system call writes
+
+
+def zero_writes(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, Buffer]]:
+    """Yield the offset and the data of each write that zeroes these ranges (start, end)."""
+    for start, end in ranges:
+        for offset in range(start, end, len(_ZEROES)):
+            yield offset, _ZEROES[: end - offset]
 
 
 def remaining(data: Sequence[Buffer], written_bytes: int) -> list[Buffer]:
@@ -338,28 +344,18 @@ class BlockingFile:
 
     # Allocation
 
-    def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
-        """Make the range read as zeroes, and keep its space."""
-        self._require_writable()
-        if length_bytes:
-            self._zero_range(ZERO, offset_bytes, length_bytes)
+    def _zero_units(self, mode: int, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
+        """Zero a range with `fallocate`, and return (start, end) of each part that must be written.
 
-    def _zero_range(self, mode: int, offset_bytes: int, length_bytes: int) -> int:
-        """Zero a range, and return how many bytes of it had to be written.
-
-        Whole allocation units are zeroed with `fallocate`, and the rest is written. A file's unit
-        is one byte, because the kernel zeroes the partial blocks of a hole itself. Block devices
-        accept only whole logical blocks.
+        Only whole allocation units can be zeroed. A file's unit is one byte, because the kernel
+        zeroes the partial blocks of a hole itself. Block devices accept only whole logical blocks.
         """
         unit = self._allocation_unit_bytes
         end = offset_bytes + length_bytes
         inner_start, inner_end = -(-offset_bytes // unit) * unit, end // unit * unit
         if inner_start >= inner_end or not self._allocate(mode, inner_start, inner_end):
-            self._write_zeroes(offset_bytes, end)
-            return length_bytes
-        self._write_zeroes(offset_bytes, inner_start)
-        self._write_zeroes(inner_end, end)
-        return inner_start - offset_bytes + end - inner_end
+            return [(offset_bytes, end)]
+        return [(offset_bytes, inner_start), (inner_end, end)]
 
     def _allocate(self, mode: int, start_bytes: int, end_bytes: int) -> bool:
         self._require_intact(start_bytes, end_bytes)
@@ -372,13 +368,6 @@ class BlockingFile:
             raise storage_error(error, "allocate", self.name, start_bytes) from error
         finally:
             self._extent_finder.forget()
-
-    def _write_zeroes(self, start_bytes: int, end_bytes: int) -> None:
-        while start_bytes < end_bytes:
-            length = min(end_bytes - start_bytes, _ZERO_WRITE_BYTES)
-            whole, rest = divmod(length, len(_ZEROES))
-            self.write_all(start_bytes, remaining([_ZEROES] * whole + [_ZEROES[:rest]], 0))
-            start_bytes += length
 
     def _find_extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
         size_bytes = self.measure_blocking() if self.calls.ignores_position else 0

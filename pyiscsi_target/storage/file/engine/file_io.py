@@ -9,12 +9,22 @@ import os
 from collections.abc import Sequence
 from functools import partial
 
-from ...base import BackingStore, Buffer, Extent, IoRoute, OnComplete, OpenFile, RouteInUse
+from ...base import (
+    BackingStore,
+    Buffer,
+    DirtyWatcher,
+    Extent,
+    IoRoute,
+    OnComplete,
+    OpenFile,
+    RouteInUse,
+)
+from ...flush_batch import COPY_FLUSH_S, FlushBatch
 from ..allocation import PUNCH, RESERVE, ZERO
 from ..drives import holds_all_disks
 from ..workers import Workers
 from .aio import AioContext, LazyContext
-from .blocking import BlockingFile, Medium
+from .blocking import BlockingFile, Medium, zero_writes
 from .blocking_budget import BlockingBudget
 from .flushes import DirtyData, Durability, Syncs
 from .in_flight import InFlight
@@ -24,6 +34,10 @@ from .request_queue import RequestQueue
 from .route import Parts
 from .threaded import ThreadedIo
 from .windows_guard import WindowsGuard
+
+# Up to this many zeroes are left in the page cache, as for a host's WRITE SAME. A longer range
+# comes from maintenance, such as expanding a fixed image, and is flushed in batches.
+_UNFLUSHED_ZEROES_BYTES = 16 << 20
 
 
 class FileIo(BlockingFile):
@@ -101,6 +115,9 @@ class FileIo(BlockingFile):
         self._accepts_requests = False
         self._inline.stop()
         return True
+
+    def watch_dirty_data(self, watcher: DirtyWatcher) -> None:
+        self._dirty.watcher = watcher
 
     def describe_route(self) -> RouteInUse:
         if self._closed:
@@ -223,9 +240,26 @@ class FileIo(BlockingFile):
 
     async def _zero(self, mode: int, offset_bytes: int, length_bytes: int) -> None:
         self._require_writable()
-        if length_bytes:
-            call = partial(self._zero_range, mode, offset_bytes, length_bytes)
-            self._dirty.add(await self._threaded.reallocate(offset_bytes, length_bytes, call))
+        call = partial(self._zero_units, mode, offset_bytes, length_bytes)
+        unwritten = await self._threaded.reallocate(offset_bytes, length_bytes, call)
+        unflushed = FlushBatch()
+        for at_bytes, zeroes in zero_writes(unwritten):
+            await self._threaded.write(at_bytes, (zeroes,))
+            unflushed.add(at_bytes, len(zeroes))
+            if unflushed.is_full and length_bytes > _UNFLUSHED_ZEROES_BYTES:
+                with unflushed.flushing():
+                    await self.flush()
+
+    def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
+        """Make the range read as zeroes, and keep its space."""
+        self._require_writable()
+        unflushed = FlushBatch(flush_s=COPY_FLUSH_S)
+        for at_bytes, zeroes in zero_writes(self._zero_units(ZERO, offset_bytes, length_bytes)):
+            self.write_all(at_bytes, (zeroes,))
+            unflushed.add(at_bytes, len(zeroes))
+            if unflushed.is_full:
+                with unflushed.flushing():
+                    self.flush_blocking()
 
     async def reserve(self, offset_bytes: int, length_bytes: int) -> None:
         self._require_writable()
@@ -270,7 +304,7 @@ class FileIo(BlockingFile):
             return 0
         call = partial(self._copy_from, fd, from_bytes, offset_bytes, length_bytes)
         copied = await self._threaded.reallocate(offset_bytes, length_bytes, call)
-        self._dirty.add(copied)
+        self._dirty.add(offset_bytes, copied, may_be_shared=True)
         return copied
 
     # Closing

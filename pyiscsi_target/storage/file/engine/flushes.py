@@ -15,7 +15,7 @@ from mmap import PAGESIZE
 from time import monotonic
 
 from ....util.event_loop import running_reactor
-from ...base import FlushFailed, StorageError
+from ...base import DirtyWatcher, FlushFailed, StorageError
 from ..errors import storage_error
 from ..workers import Job, Workers
 from .aio import DATA_SYNC, NO_BUFFER, REJECTED, LazyContext, Operation
@@ -126,15 +126,18 @@ class Durability:
 class DirtyData:
     """An estimate of how much dirty data a sync would write back, not counting durable writes."""
 
-    __slots__ = ("_seen_bytes", "_unchanged_since_s", "size_bytes")
+    __slots__ = ("_seen_bytes", "_unchanged_since_s", "size_bytes", "watcher")
 
     def __init__(self) -> None:
+        self.watcher: DirtyWatcher | None = None
         self.size_bytes = self._seen_bytes = 0
         self._unchanged_since_s = 0.0
 
-    def add(self, length_bytes: int) -> None:
+    def add(self, offset_bytes: int, length_bytes: int, may_be_shared: bool = False) -> None:
         """Count data that was written to the page cache."""
         self.size_bytes += length_bytes
+        if self.watcher is not None:
+            self.watcher.add(offset_bytes, length_bytes, may_be_shared)
 
     def remove(self, length_bytes: int) -> None:
         """Count data that a sync has written back."""
@@ -168,7 +171,7 @@ class Syncs:
 
     def start(self, on_synced: OnSynced, writes: Sequence[Job]) -> None:
         """Start a sync that first runs `writes`. Raises StorageError if no thread can start."""
-        dirty_bytes = self._dirty.size_bytes
+        dirty_bytes, watcher = self._dirty.size_bytes, self._dirty.watcher
         # Count the sync's requests in the device's queue. At worst, each page is
         # written back separately.
         load = dirty_bytes // PAGESIZE
@@ -179,6 +182,8 @@ class Syncs:
             self._device.room += load
             if error is None:
                 self._dirty.remove(dirty_bytes)
+            if watcher is not None:
+                watcher.sync_ended(error is None)
             on_synced(error)
 
         if not writes and self._submit(ended):
@@ -189,6 +194,8 @@ class Syncs:
         self._in_flight.calls += 1
         self._in_flight.syncs += 1
         self._device.room -= load
+        if watcher is not None:
+            watcher.sync_began()
 
     def _start_in_thread(self, on_synced: OnSynced, writes: Sequence[Job] = ()) -> None:
         def write_and_sync() -> None:

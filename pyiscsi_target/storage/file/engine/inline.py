@@ -203,7 +203,7 @@ class InlineIo:
         except OSError as error:
             raise storage_error(error, "write", file.name, offset_bytes) from error
         if dirties:
-            self._dirty.add(count)
+            self._dirty.add(offset_bytes, count)
         if count != (len(data[0]) if len(data) == 1 else sum(map(len, data))):
             file.write_all(offset_bytes + count, remaining(data, count))
         return True

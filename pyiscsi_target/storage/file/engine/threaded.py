@@ -78,7 +78,7 @@ class ThreadedIo:
     async def write(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
         """Write to the page cache."""
         elapsed_s = await self._write(self._file.write_all, offset_bytes, data)
-        self._dirty.add(sum(map(len, data)))
+        self._dirty.add(offset_bytes, sum(map(len, data)))
         # Record the duration only during a pause of inline writes. At other times, the write may
         # have waited for a frozen file system or another call, although the disk is not slow.
         if self._inline.write_budget.is_paused:
