@@ -1,13 +1,17 @@
 # `make serve` serves the lab disks. CONTRIBUTING.md describes the other targets.
 PYTHON ?= python3
-CONFIG ?= configs/lab.toml
+CONFIG ?= configs/local.toml
 ARGS ?=
 BIN := .venv/bin
 
 .PHONY: record-guide serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs deb windows-zip dev clean
 
-serve: .venv/runtime
+serve: .venv/runtime $(filter configs/local.toml,$(CONFIG))
 	$(BIN)/pyiscsi-target serve $(CONFIG)
+
+# Commands edit the config, so serve a copy that Git ignores.
+configs/local.toml:
+	cp configs/lab.toml $@
 
 # One worker more than there are processors, because many tests wait. Containers often disable
 # Python's bytecode cache, and then every process would compile every module again.

@@ -6,6 +6,7 @@ import click
 
 from ..admin.actions.configs import listed, require_target
 from ..admin.actions.context import ActionContext
+from ..admin.actions.inventory import source_of_denied
 from ..admin.actions.targets.access import Allow, AllowExactName
 from ..admin.control import ControlError, Json, ask
 from ..admin.control.command_line import command_line
@@ -95,7 +96,7 @@ def _denied_logins(config: Config) -> list[Json]:
     targets = ConfiguredTargets(config)
     logins: list[Json] = ask(config.server.state_dir, "refused_logins")["refused_logins"]
     for login in logins:
-        allowing = targets.allowing_targets(login["initiator"], login["address"])
+        allowing = targets.allowing_targets(login["initiator"], source_of_denied(login))
         wanted = normalise(login["target"])
         login["admitted"] = wanted in allowing if wanted in config.targets else bool(allowing)
     return logins
@@ -138,7 +139,7 @@ def _allowed_only_elsewhere(config: Config, logins: list[Json], target: str | No
     targets = ConfiguredTargets(config)
     elsewhere = []
     for login in logins:
-        allowing = targets.allowing_targets(login["initiator"], login["address"])
+        allowing = targets.allowing_targets(login["initiator"], source_of_denied(login))
         if login["admitted"] and target not in allowing:
             elsewhere.append(login)
     return elsewhere
@@ -151,7 +152,7 @@ def _name_required(why: str, path: Path, target: str) -> ControlError:
 
 def _already_allowed(config: Config, path: Path, login: Json) -> ControlError:
     required = ConfiguredTargets(config).authentication(
-        login["target"], login["initiator"], login["address"]
+        login["target"], login["initiator"], source_of_denied(login)
     )
     failed_chap = login["status"] == LoginStatus.AUTHENTICATION_FAILURE.name.lower()
     hint = ""

@@ -17,7 +17,6 @@ from ..config.editing.create import (
     require_unused,
     state_dir_for,
 )
-from ..config.iscsi_names import PLACEHOLDERS
 from ..disks.identity.images import KnownDisks
 from ..util import shell
 from ..util.errors import ExpectedError
@@ -29,7 +28,6 @@ from .common.results import add_result, json_result, wants_json
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
-NODES = tuple(sorted(PLACEHOLDERS))
 
 T = TypeVar("T")
 
@@ -67,7 +65,7 @@ def _new_config(context: click.Context, param: click.Parameter, value: Path | No
     help="An image file or a device. With SIZE, a missing image is created. Can be"
     f" repeated.  [default: {' and '.join(DISKS)}]",
 )
-@allow_option(default="two placeholder Windows nodes")
+@allow_option(default="nobody")
 @portal_option
 @click.option("--chap", is_flag=True, help="Require CHAP, and generate the secrets.")
 @click.option(
@@ -94,7 +92,7 @@ def init(
     source: str | None,
     empty: bool,
 ) -> None:
-    """Create the file CONFIG (default: config.toml) with two disks for two Windows nodes.
+    """Create the file CONFIG (default: config.toml) with a target and two disks for a cluster.
 
     On a terminal without options, it prompts for the settings. It never overwrites a file.
     """
@@ -116,7 +114,7 @@ def init(
         entries = _ask(
             "Disks, as PATH=SIZE", default_disks, lambda text: _entries(_disks_in(text), config)
         )
-        allow = _ask("Allowed initiators (IQNs, DNS names or networks)", NODES, initiators_in)
+        allow = _ask("Allowed initiators (IQNs, DNS names or networks)", (), initiators_in)
         chap = click.confirm("Require CHAP?")
     else:
         entries = _entries(disks or list(map(_disk, default_disks)), config)
@@ -124,12 +122,15 @@ def init(
         config,
         TARGET,
         entries,
-        initiators=allow or NODES,
+        initiators=allow,
         portals=portals,
         chap=chap,
         moves=moves,
     )
     _print_next_step(config)
+    if not allow:
+        echo("No initiator can connect yet. To allow one, by its name, address or network, run:")
+        echo(shell.join(["pyiscsi-target", "allow", str(config), "INITIATOR"]))
 
 
 def _add_names(config: Path) -> None:
@@ -154,7 +155,7 @@ def _ask(question: str, default: Sequence[str], read: Callable[[str], T]) -> T:
         except ExpectedError as error:  # click prompts again only after its own errors
             raise click.UsageError(str(error)) from error
 
-    answer: T = click.prompt(question, default=" ".join(default), value_proc=checked)
+    answer: T = click.prompt(question, default=" ".join(default) or None, value_proc=checked)
     return answer
 
 

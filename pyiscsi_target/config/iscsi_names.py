@@ -7,8 +7,6 @@ import unicodedata
 MAX_NAME_BYTES = 223  # in UTF-8 (RFC 7143 section 4.2.7.2)
 
 EXAMPLE_IQN = "iqn.2026-11.lab.example:host"
-# The initiators that `init` writes for the user to replace.
-PLACEHOLDERS = frozenset(f"iqn.1991-05.com.microsoft:node{n}.lab.example" for n in (1, 2))
 PREFIXES = ("iqn.", "eui.", "naa.")
 
 # Wildcards are excluded, so that a name is never mistaken for a pattern.

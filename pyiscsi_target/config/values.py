@@ -11,6 +11,7 @@ import re
 import unicodedata
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import StrEnum
 from pathlib import Path
 
 from ..iscsi.constants import ISCSI_PORT
@@ -260,6 +261,18 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 _BRACKETS = re.compile(r"\[([^\]]*:[^\]]*)\](?::[0-9]+)?(/[0-9]+)?")
+
+
+class User(StrEnum):
+    """An access rule's `address` that matches the owner of the client's socket instead."""
+
+    OWN = "me@localhost"
+    """The server's user or root, on the server (see `linux.socket_owner`)."""
+
+
+def parse_rule_address(text: str) -> Network | User:
+    """Parse the `address` of an access rule: an address, a network or `me@localhost`."""
+    return User.OWN if text.lower() == User.OWN else parse_network(text)
 
 
 def parse_network(text: str) -> Network:

@@ -30,7 +30,7 @@ size = "64 MiB"
 
 [targets."{TARGET}"]
 luns = {{ {LUN} = "quorum" }}
-initiators = ["*"]
+initiators = ["me@localhost"]
 """
 
 

@@ -1,4 +1,4 @@
-"""What Linux and systemd provide: accounts, ACLs, mounts, unit files and the Debian service.
+"""What Linux and systemd provide: accounts, ACLs, mounts, sockets, units and the Debian service.
 
 These modules can be imported on every system.
 """

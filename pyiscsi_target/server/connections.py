@@ -280,7 +280,12 @@ class Connections:
         )
         if not peer.is_validator:
             self._running.denied_logins.add(
-                event.initiator_name, peer.address, event.target_name, str(event.error), status
+                event.initiator_name,
+                peer.address,
+                event.target_name,
+                str(event.error),
+                status,
+                is_own_user=peer.is_own_user,
             )
 
     def session_closed(self, tsih: int, reason: CloseReason | str, *, nexus_lost: bool) -> None:

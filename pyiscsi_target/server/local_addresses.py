@@ -3,7 +3,7 @@
 import os
 import socket
 from collections.abc import Iterator, Sequence
-from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 from pathlib import Path
 
 from ..config.model import ServerConfig
@@ -14,20 +14,17 @@ _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default 
     "0.0.0.0": (socket.AF_INET, "192.0.2.1"),
     "::": (socket.AF_INET6, "2001:db8::1"),
 }
-_LOOPBACK = ("127.0.0.0/8", "::1/128")
-_PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 NETWORK_INTERFACES = Path("/sys/class/net")
 CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")  # of Docker and of Podman
 
 
-def private_networks() -> list[str]:
-    """Return the loopback networks and the private networks that this machine is on."""
-    networks = {
-        str(interface.network): None
-        for interface in _interfaces()
-        if any(interface in private for private in _PRIVATE)
-    }
-    return [*_LOOPBACK, *networks]
+def private_network_of(host: str) -> str | None:
+    """Return the network of one of this machine's addresses, if other private hosts share it."""
+    for interface in _interfaces():
+        network = interface.network
+        if str(interface.ip) == host and network.is_private and network.num_addresses > 1:
+            return str(network)
+    return None
 
 
 def address(wildcard: str) -> str:

@@ -9,7 +9,8 @@ from collections.abc import Iterator, Sequence
 
 from ..config import iscsi_names
 from ..config.advertising import all_on_loopback
-from ..config.values import Endpoint
+from ..config.model import TargetConfig
+from ..config.values import Endpoint, User
 from ..iscsi.chap import Credentials
 from ..iscsi.constants import LoginStatus
 from ..iscsi.keys import Limits
@@ -60,10 +61,10 @@ class PeerPolicy:
 
         ESXi uses its adapter's CHAP settings for discovery too. Raises LoginError.
         """
-        targets, address = self._running.targets, self._peer.address
-        found = targets.visible_authentications(initiator_name, address)
-        if not found and not targets.visible_targets(initiator_name, address):
-            raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, _NOT_ALLOWED)
+        targets, source = self._running.targets, self._peer.source
+        found = targets.visible_authentications(initiator_name, source)
+        if not found and not targets.visible_targets(initiator_name, source):
+            raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, self._with_user_note(_NOT_ALLOWED))
         accepted: list[Credentials] = []
         for authentication in found:
             accepted += credentials(authentication)
@@ -79,11 +80,10 @@ class PeerPolicy:
             if target_name == REPLACED:
                 self._running.on_takeover_notice()
             raise LoginError(LoginStatus.NOT_FOUND, "the target does not exist")
-        address = self._peer.address
-        if targets.rule_for(target_name, initiator_name, address) is None:
-            raise LoginError(
-                LoginStatus.AUTHORIZATION_FAILURE, "the initiator is not allowed on this target"
-            )
+        source = self._peer.source
+        if targets.rule_for(target_name, initiator_name, source) is None:
+            reason = self._with_user_note("the initiator is not allowed on this target", target)
+            raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, reason)
         if not target.enabled:  # initiators keep retrying after this status
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "the target is disabled")
         return LoginOptions(
@@ -93,7 +93,7 @@ class PeerPolicy:
             alias=target.alias and _truncated(target.alias),
             queue_depth=target.limits.queue_depth,
             credentials=credentials(
-                targets.authentication(target_name, initiator_name, address) or target
+                targets.authentication(target_name, initiator_name, source) or target
             ),
             held=self._running.find_target is not None,
         )
@@ -102,7 +102,7 @@ class PeerPolicy:
         self, initiator_name: str, target_name: str | None
     ) -> list[tuple[str, list[str]]]:
         """Return the initiator's allowed targets and their addresses (RFC 7143 appendix C)."""
-        visible = self._running.targets.visible_targets(initiator_name, self._peer.address)
+        visible = self._running.targets.visible_targets(initiator_name, self._peer.source)
         is_disabled = self._running.config.server.is_disabled
         addresses = [
             f"{endpoint},{tag}"
@@ -117,16 +117,27 @@ class PeerPolicy:
 
     def why_no_targets(self, initiator_name: str) -> str:
         """Explain why `send_targets` has returned nothing."""
-        targets, address = self._running.targets, self._peer.address
+        targets, source = self._running.targets, self._peer.source
         if not self._running.config.targets:
             return "the server has no targets"
-        if targets.visible_targets(initiator_name, address):
+        if targets.visible_targets(initiator_name, source):
             return "the requested target is unknown, disabled or not allowed for the initiator"
-        if targets.allowing_targets(initiator_name, address):
+        if targets.allowing_targets(initiator_name, source):
             return "all targets that allow the initiator are disabled"
         if targets.lists_name(initiator_name):
             return "the initiator is allowed only from other addresses"
-        return _NOT_ALLOWED
+        return self._with_user_note(_NOT_ALLOWED)
+
+    def _with_user_note(self, reason: str, target: TargetConfig | None = None) -> str:
+        """Add why a local client does not match the `me@localhost` of `target`, or of any."""
+        peer = self._peer
+        is_local = self._local_address().is_loopback or peer.address == peer.local_address
+        if peer.is_own_user or not is_local:
+            return reason
+        targets = self._running.config.targets.values() if target is None else [target]
+        if any(candidate.lists_own_user for candidate in targets):
+            return f"{reason}, and it does not run as the server's user or root ({User.OWN})"
+        return reason
 
     def _report_empty(self, initiator_name: str) -> None:
         """Log an empty discovery. No login follows it, so nothing else would show the denial."""
@@ -141,7 +152,13 @@ class PeerPolicy:
             hint=ALLOW_HINT,
         )
         if not self._peer.is_validator:
-            self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, reason)
+            self._running.denied_logins.add(
+                initiator_name,
+                self._peer.address,
+                NO_TARGET,
+                reason,
+                is_own_user=self._peer.is_own_user,
+            )
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery and the addresses that it returned.

@@ -12,10 +12,11 @@ from types import MappingProxyType
 
 from ..config.own_addresses import has_address, is_missing, is_tentative, is_usable, resolve
 from ..config.values import Endpoint, parse_host
+from ..linux.socket_owner import is_own_user
 from ..log import log_event
 from ..util import shell
 from ..util.tasks import periodically
-from .access.acl import parse_address
+from .access.acl import Source, parse_address
 from .identity.port_numbers import distinct_keys, renumber
 
 BACKLOG = 1024  # the kernel drops new connections when the backlog is full
@@ -82,6 +83,12 @@ class Peer:
     portal: Portal
     is_validator: bool = False
     """Whether the login came from the validator (see `validations`). Log events say so."""
+    is_own_user: bool = False
+    """Whether the client matches `me@localhost`, as of when the connection was accepted."""
+
+    @property
+    def source(self) -> Source:
+        return Source(self.address, self.is_own_user)
 
     @property
     def local_endpoint(self) -> Endpoint:
@@ -347,6 +354,11 @@ def bound_endpoint(endpoint: Endpoint, listening: socket.socket) -> Endpoint:
     return Endpoint(endpoint.host, listening.getsockname()[1])
 
 
+def _may_be_local(host: str) -> bool:
+    """Return whether a client's address can be the server's. A link-local one lacks its zone."""
+    return host.startswith("fe80:") or has_address(host)
+
+
 class PortalListener:
     """Accepts the connections of one bound portal."""
 
@@ -393,6 +405,7 @@ class PortalListener:
                     port=remote[1],
                     local_address=accepted.getsockname()[0],
                     portal=self.portal,
+                    is_own_user=_may_be_local(remote[0]) and is_own_user(accepted),
                 )
                 accepted.setblocking(False)
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -12,7 +12,7 @@ from ..config.values import Endpoint
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.scheduling.rate_limits import RateLimit
 from ..scsi.target_device import TargetDevice
-from .access.acl import ConfiguredTargets
+from .access.acl import ConfiguredTargets, Source
 from .access.denied_logins import DeniedLogins
 from .identity.lun_history import LunDisks
 from .login_routing import FindTarget
@@ -122,13 +122,13 @@ class RunningConfig:
             )
 
     def rate_limit_for(
-        self, target_name: str, initiator_name: str, address: str
+        self, target_name: str, initiator_name: str, source: Source
     ) -> RateLimit | None:
         """Return an initiator's rate limit, which all its sessions and disks on a target share.
 
         If its sessions match rules with different limits, the most recent call applies to all.
         """
-        rule = self.targets.rule_for(target_name, initiator_name, address)
+        rule = self.targets.rule_for(target_name, initiator_name, source)
         key = target_name, initiator_name
         limit = self._rate_limits.get(key)
         if limit is None and rule is not None and rule.has_rate_limit:
@@ -145,10 +145,10 @@ class RunningConfig:
             limit.change(None, None)
 
     def luns_for(
-        self, target_name: str, initiator_name: str, address: str
+        self, target_name: str, initiator_name: str, source: Source
     ) -> dict[int, LogicalUnit] | None:
         """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
-        luns = self.targets.luns_for(target_name, initiator_name, address)
+        luns = self.targets.luns_for(target_name, initiator_name, source)
         if luns is None:
             return None
         return {lun: self.units[disk] for lun, disk in luns.items()}

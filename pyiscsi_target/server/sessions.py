@@ -18,6 +18,7 @@ from ..scsi.logical_unit import MappedNexus
 from ..scsi.stale_hosts import fresh_start_commands
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Task
+from .access.acl import Source
 from .close_reason import CloseReason
 from .connection import Connection
 from .running_config import RunningConfig
@@ -160,7 +161,7 @@ class SessionRegistry:
         key = session_key(login_result)
         kept = self._session_to_keep(login_result, key)
         if kept is not None and kept.connections.keys() != {login_result.cid}:
-            self._join(kept, login_result, connection, address)
+            self._join(kept, login_result, connection)
             return kept
         if (old := self.by_key.get(key)) is not None:
             old.connection.close(CloseReason.REINSTATED, nexus_lost=kept is None)
@@ -171,7 +172,7 @@ class SessionRegistry:
             address=address,
             protocol=kept.protocol if kept is not None else TargetSession(login_result.parameters),
         )
-        self._attach(session, kept, address)
+        self._attach(session, kept, connection.peer.source)
         self.by_tsih[session.tsih] = self.by_key[key] = session
         return session
 
@@ -184,7 +185,7 @@ class SessionRegistry:
             raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session {login_result.tsih}")
         return session
 
-    def _join(self, session: Session, login: LoginResult, new: Connection, address: str) -> None:
+    def _join(self, session: Session, login: LoginResult, new: Connection) -> None:
         """Add a connection to a session, replacing any connection that has the same CID."""
         limit = session.protocol.parameters.max_connections
         old = session.connections.get(login.cid)
@@ -193,7 +194,9 @@ class SessionRegistry:
             raise LoginError(LoginStatus.TOO_MANY_CONNECTIONS, message)
         if any(connection.closing for connection in session.connections.values()):
             raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its session is closing")
-        luns = self.running.luns_for(login.options.name or "", login.initiator_name, address)
+        luns = self.running.luns_for(
+            login.options.name or "", login.initiator_name, new.peer.source
+        )
         if luns != session.nexus.luns:
             message = "this address gets other LUNs than the session that it tried to join"
             raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, message)
@@ -226,7 +229,7 @@ class SessionRegistry:
         )
         return why_full(self.running.targets.get(target or ""), len(sessions), own)
 
-    def _attach(self, session: Session, kept: Session | None, address: str) -> None:
+    def _attach(self, session: Session, kept: Session | None, source: Source) -> None:
         """Create a session's I_T nexus (section 4.4.3), or reuse that of the `kept` session."""
         login_result = session.login_result
         name = login_result.options.name
@@ -234,7 +237,7 @@ class SessionRegistry:
             return
         if name not in self.running.devices and self.running.targets.get(name) is not None:
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "its disks are not available yet")
-        luns = self.running.luns_for(name, login_result.initiator_name, address)
+        luns = self.running.luns_for(name, login_result.initiator_name, source)
         if kept is not None and kept.device is not None and kept.nexus is not None:
             if luns != kept.nexus.luns:  # a reload has just changed the LUNs
                 self._detach(kept)
@@ -256,9 +259,7 @@ class SessionRegistry:
             relative_target_port=port,
             luns=luns,
         )
-        session.nexus.limit = self.running.rate_limit_for(
-            name, login_result.initiator_name, address
-        )
+        session.nexus.limit = self.running.rate_limit_for(name, login_result.initiator_name, source)
         session.nexus.transport = session
         session.nexus.is_validator = session.connection.peer.is_validator
         if not session.nexus.is_validator:

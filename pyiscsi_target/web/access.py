@@ -1,7 +1,7 @@
 """Access control for HTTP requests.
 
 - The static files of the web UI contain no data, so they are public, and so is signing in.
-- Reading requires a sign-in or a token, except from the server itself.
+- Reading requires a sign-in or a token, except for the server's user or root, on the server itself.
 - Every change requires a sign-in or a token. Changes to disks and the configuration require a
   sign-in or the admin token.
 
@@ -30,7 +30,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from ..admin.control.origin import Origin, current_origin
 from ..admin.hosting.web_secrets.password import SIGN_IN_PREFIX, PasswordStore
 from ..log import log_event
-from .client import client_address, is_cross_site, is_local, may_be_unmarked_proxy
+from .client import client_address, is_cross_site, is_local_user, may_be_unmarked_proxy
 
 ACTIONS = "/api/actions"  # the prefix of all paths that change disks or the configuration
 ACCOUNT = "/api/account"  # the prefix of the paths that change the password or end sign-ins
@@ -166,7 +166,7 @@ def _denial(scope: Scope, role: Role) -> _Denial | None:
         media_type = Headers(scope=scope).get("content-type", "").partition(";")[0].strip()
         if scope["method"] not in (*_READING, "DELETE") and media_type != _JSON:
             return HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"the request needs Content-Type: {_JSON}"
-    elif role is Role.ANONYMOUS and not (reads and is_local(scope)):
+    elif role is Role.ANONYMOUS and not (reads and is_local_user(scope)):
         why = "the token is missing or invalid; `pyiscsi-target web` prints a URL that includes it"
         return HTTPStatus.UNAUTHORIZED, why
     return None

@@ -10,6 +10,8 @@ from ipaddress import ip_address
 from starlette.datastructures import Headers
 from starlette.types import Scope
 
+OWN_USER = "is_own_user"  # a key that the listener adds to each request's scope
+
 _HOST = re.compile(r"\[?([^\]]*?)\]?(:[0-9]+)?")  # a Host header: `[::1]:9860`, `localhost`
 _PROXY_HEADERS = (
     "forwarded",
@@ -29,6 +31,11 @@ def is_local(scope: Scope) -> bool:
         and is_loopback(_host_name(headers.get("host", "")))
         and not _is_proxied(headers)
     )
+
+
+def is_local_user(scope: Scope) -> bool:
+    """Whether the request is local, and comes from the server's user or root."""
+    return is_local(scope) and bool(scope.get(OWN_USER))
 
 
 def may_be_unmarked_proxy(scope: Scope) -> bool:

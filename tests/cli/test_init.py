@@ -1,6 +1,5 @@
 """`init`: its config is valid, and nothing is overwritten."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -13,9 +12,7 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity.identities import identities_of
 from pyiscsi_target.server.portal import Portals
 from pyiscsi_target.state.store import StateStore
-from tests.support.frontends.commands import succeeds
-from tests.support.protocol.peer import INITIATOR
-from tests.support.servers.live import MIB, serving
+from tests.support.servers.live import MIB
 
 
 def init(*arguments, answers=""):
@@ -28,15 +25,15 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_default_config_has_two_disks_and_two_nodes(monkeypatch):
+def test_default_config_has_two_disks_and_allows_nobody(monkeypatch):
     monkeypatch.setattr(Portals, "prepare", lambda self, endpoints: {})  # port 3260 may be in use
-    assert init().exit_code == 0
+    assert "pyiscsi-target allow config.toml INITIATOR" in init().stdout
     result = CliRunner().invoke(main, ["check", "config.toml"])
-    *new, last = result.output.splitlines()
+    *new, last = [line for line in result.output.splitlines() if "no initiators" not in line]
     assert last == "config.toml: OK: 1 target, 2 disks, 2 portals"
     assert ["will be created" in line for line in new] == [True, True]
     (target,) = load_config(Path("config.toml")).targets.values()
-    assert len(target.initiators) == 2
+    assert not target.initiators
 
 
 def test_options_are_written_to_the_config(folder):
@@ -100,15 +97,15 @@ def test_the_config_may_have_any_name_but_that_of_an_image(folder):
 
 
 def test_init_prompts_on_a_terminal(folder, monkeypatch):
-    """An invalid answer repeats the prompt, and an empty one selects the default."""
+    """An invalid answer repeats the prompt, and so does an empty list of initiators."""
     monkeypatch.setattr(module, "on_terminal", lambda: True)
-    result = init(answers="a.img=1x\na.img=1MiB b.img=2MiB\n\nn\n")
+    result = init(answers="a.img=1x\na.img=1MiB b.img=2MiB\n\n192.0.2.7\nn\n")
     assert result.exit_code == 0
     assert "'1x' is not a size" in result.output
     config = load_config(folder / "config.toml")
     assert list(config.disks) == ["a", "b"]
     (target,) = config.targets.values()
-    assert len(target.initiators) == 2
+    assert [*map(str, target.initiators)] == ["192.0.2.7"]
     assert not target.chap
 
 
@@ -137,13 +134,3 @@ def test_new_image_does_not_inherit_the_identity_of_an_old_disk(folder):
     result = init("--disk", "b/a.img=1MiB")
     assert list(load_config(folder / "config.toml").disks) == ["a-2"]
     assert "rename it to a in config.toml" in result.stderr
-
-
-@pytest.mark.slow
-async def test_placeholders_are_not_reported_missing_next_to_real_nodes(tmp_path):
-    file = tmp_path / "config.toml"
-    await succeeds("init", file, "--disk", "ram:=1M", "--portal", "127.0.0.1:0")
-    await succeeds("allow", file, INITIATOR)
-    async with serving(load_config(file), tmp_path) as live:
-        await live.log_in(module.TARGET)
-        assert json.loads((await succeeds("status", file, "--json")).stdout)["missing"] == []

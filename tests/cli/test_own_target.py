@@ -11,6 +11,7 @@ from pyiscsi_target.admin.actions.targets import own_target
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.offline_lock import holding
 from pyiscsi_target.server import local_addresses
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.validate import CHECKS, node_names, validate
 from tests.support.frontends.commands import command, fails, succeeds
 from tests.support.servers.live import config_of, serving
@@ -73,7 +74,7 @@ async def test_a_target_for_other_addresses_gets_temporary_access(tmp_path, monk
             assert "another validation" in await fails(*command, status=1)
         assert "were not tested" in (await succeeds(*command)).stdout.splitlines()[-1]
         assert live.events("login")
-        assert live.app.running.luns_for(TARGET, node_names(3)[0], "127.0.0.1") is None
+        assert live.app.running.luns_for(TARGET, node_names(3)[0], Source("127.0.0.1")) is None
 
 
 REMOTE = {"initiators": ["192.0.2.0/24"]}
@@ -138,7 +139,7 @@ async def test_reload_removes_the_access_of_a_killed_validator(tmp_path):
         rule = {"target": TARGET, "host": "127.0.0.1", "names": NODES}
         await asyncio.to_thread(ask, tmp_path / "state", "allow_validator", **rule)
         await succeeds("reload", tmp_path / "config.toml")
-        assert live.app.running.luns_for(TARGET, NODES[0], "127.0.0.1") is None
+        assert live.app.running.luns_for(TARGET, NODES[0], Source("127.0.0.1")) is None
 
 
 @pytest.mark.slow(after=1)

@@ -16,6 +16,7 @@ from pyiscsi_target.scsi.reservations import ReservationType
 from pyiscsi_target.scsi.sense import SenseKey
 from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.scsi.task import Status
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.state.store import StateError, StateReader, StateStore
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.kept_layers import image_chain
@@ -70,7 +71,9 @@ class Lab:
         peer = await self.live.connect(**options)
         peer.cmd_sn = cmd_sn
         await peer.log_in(initiator=name, isid=isid)
-        for lun in self.live.app.running.luns_for(TARGET, name, peer.socket.getsockname()[0]):
+        for lun in self.live.app.running.luns_for(
+            TARGET, name, Source(peer.socket.getsockname()[0])
+        ):
             await peer.ready(lun=lun)
         return peer
 

@@ -114,7 +114,7 @@ def test_a_bind_mount_of_another_user_is_left_alone_and_the_remedy_is_printed(en
 
 @pytest.mark.exhaustive
 def test_a_derived_image_serves_its_own_config_without_a_volume(engine, tmp_path):
-    (tmp_path / "config.toml").write_text(shipped_config("lab.toml"))
+    (tmp_path / "config.toml").write_text(shipped_config("lab.toml").replace("me@localhost", "*"))
     dockerfile = f"FROM {IMAGE}\nCOPY config.toml /config/\n"
     (tmp_path / "Dockerfile").write_text(dockerfile, encoding="utf-8")
     engine.build(tmp_path, f"{IMAGE}-derived")

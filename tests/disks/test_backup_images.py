@@ -12,6 +12,7 @@ from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.originals import is_original
 from pyiscsi_target.disks import disk as disk_module
 from pyiscsi_target.disks.identity.document import changing_records
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.state.store import StateStore
 from tests.support.frontends.commands import command, fails, succeeds
 from tests.support.frontends.web_api import serving_web_api
@@ -128,7 +129,7 @@ class TestRejected:
             assert REJECTED in (await command("reload", site.file, "--dry-run")).output
             assert REJECTED in await fails("reload", site.file, "--force", status=1)
             await succeeds("deny", NODE, "--config", site.file)
-            assert live.app.running.luns_for(TARGET, NODE, "127.0.0.1") is None
+            assert live.app.running.luns_for(TARGET, NODE, Source("127.0.0.1")) is None
             assert not live.app.disks_not_ready()
 
     @pytest.mark.slow

@@ -47,7 +47,7 @@ class Reader:
         (folder / ".venv").symlink_to(sys.prefix)
         shutil.copytree(ROOT / "examples", folder / "examples")
         lab = shipped_config("lab.toml")
-        config = folder / "configs" / "lab.toml"
+        config = folder / "configs" / "local.toml"
         config.parent.mkdir()
         config.write_text(lab.replace(":3260", f":{self._port}"), encoding="utf-8")
         shutil.copy(ROOT / "pyproject.toml", folder)
@@ -83,8 +83,7 @@ class Reader:
             command = serve[0].partition("#")[0].strip().replace("make", make)
             has_config = ".toml" in command or (self._folder / "config.toml").exists()
             if "pyiscsi-target serve" in command and not has_config:
-                allow = "" if command.endswith("serve") else "--allow 127.0.0.1"  # needs images
-                command += f" {allow} {portal} --web 127.0.0.1:0"
+                command += f" {portal} --web 127.0.0.1:0"
             self._server = Child(
                 ["bash", "-c", f"exec {command}"], cwd=self._folder, env=self._env, merge=True
             )
@@ -150,7 +149,7 @@ def test_make_serve_starts_a_server(reader):
     """In CI, scripts/test-other-machine runs `make serve`."""
     (block,) = (text for _, text in BLOCKS["README.md"] if "make serve" in text)
     reader.run(block)
-    reader.run("pyiscsi-target health --config configs/lab.toml")
+    reader.run("pyiscsi-target health --config configs/local.toml")
 
 
 def test_the_guide_runs_every_command_of_the_quick_start():

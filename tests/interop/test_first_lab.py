@@ -188,9 +188,7 @@ async def tighten(lab):
     lab.secrets["node2"] = OWN_SECRET
     async with lab.connected_nodes() as sessions:
         for network in networks:
-            is_address = "/" not in network
-            warnings = ["still log in from ::1 .*node2.*node1"] if is_address else []
-            await lab.run(f"deny {network}", *warnings)
+            await lab.run(f"deny {network}")
         for session in sessions:
             await session.ready(DATA_LUN)
     await lab.require_denied("stranger")

@@ -6,7 +6,6 @@ import pytest
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Portal
-from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
@@ -24,13 +23,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive
-async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
-    target = {"initiators": [*sorted(PLACEHOLDERS), NODE.format("node1"), NODE.format("node2")]}
+async def test_only_named_nodes_are_counted(tmp_path, browser):
+    target = {"initiators": ["me@localhost", NODE.format("node1"), NODE.format("node2")]}
     with served(tmp_path, target=target) as (server, url):
         node = Node(server, "node1", 1)
         await node.join()
         async with open_page(browser, url) as page:
-            # The placeholders come from the inventory, so wait until it has been loaded.
+            # The entries come from the inventory, so wait until it has been loaded.
             await go_to(page, "Initiators")
             await expect(page.get_by_role("table").first).to_contain_text("node1.lab")
             await go_to(page, "Overview")

@@ -18,6 +18,7 @@ from ...config.access.acl_order import describe_settings, is_exception, own_sett
 from ...config.editing.access_edits import AccessKey, entries_of
 from ...config.model import Config, InitiatorRule, TargetConfig
 from ...config.tables.authentication import CHAP_KEYS
+from ...config.values import User
 from ...server.access.acl import parse_address
 from ...storage.base import StorageError, StorageFault
 from ...storage.file.locks import require_unused
@@ -28,7 +29,7 @@ from ..control.schema import SessionReport
 from ..hosting.next_start import warning_text
 from .configs import listed
 from .context import ActionContext
-from .inventory import address_of, host_sessions, named_initiators
+from .inventory import address_of, host_sessions, named_initiators, rule_of, source_of
 
 _PROBE_TIMEOUT_S = 3.0  # a hung drive must not block a revocation
 _WARNINGS_MAXIMUM = 50  # for each target
@@ -135,7 +136,7 @@ class _TargetChange:
         self._new_index = RuleIndex(new.initiators)
         self._old_entries = entries_of(old)
         self._new_entries = entries_of(new)
-        self._logins = {str(login): login for login in map(_login_of, sessions)}.values()
+        self._sessions = sessions
         nodes = named_initiators([old]) & named_initiators([new])
         self._clashes = ShortNameClashes(nodes.union(session["initiator"] for session in sessions))
 
@@ -277,11 +278,22 @@ class _TargetChange:
         Each entry is paired with the initiators to which it applies. If `rule` names a connected
         node, only the addresses of its sessions are considered.
         """
-        logins = []
+        sessions = {}
         if rule.is_node:
-            logins = [login for login in self._logins if covers(rule, login)]
-        for initiators in logins or [rule]:
-            yield from self._new_index.deciding(initiators)
+            sessions = {
+                (session["initiator"], source_of(session)): session
+                for session in self._sessions
+                if covers(rule, _login_of(session))
+            }
+        if not sessions:
+            yield from self._new_index.deciding(rule)
+        for session in sessions.values():
+            if (match := rule_of(session, self._new_index)) is None:
+                continue
+            login = _login_of(session)
+            if match.address is User.OWN:
+                login = login.model_copy(update={"address": User.OWN})
+            yield match, login
 
 
 def _login_of(session: SessionReport) -> InitiatorRule:
@@ -325,4 +337,6 @@ def _who(initiators: InitiatorRule) -> str:
 def _where(initiators: InitiatorRule) -> str:
     if initiators.address is None:
         return ""
+    if initiators.address is User.OWN:
+        return " on the server, as its user or root"
     return f" from {initiators.model_copy(update={'name': None})}"

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from ...config.access.acl_index import RuleIndex
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
+from ...config.values import User
 from ...util.errors import UsageError
 from ..control.names import expand_initiator
 from .configs import require_disk, require_target
@@ -69,15 +70,16 @@ def _disks_of(target: TargetConfig, wanted: InitiatorRule | None) -> frozenset[s
     """Return the disks that an initiator sees on the target, or None if it is not allowed."""
     if wanted is None:
         return target.disks
-    is_one_address = wanted.address is not None and wanted.address.num_addresses == 1
-    address = wanted.address.network_address if wanted.address and is_one_address else None
+    network = wanted.network
+    address = network.network_address if network and wanted.has_exact_address else None
     name = wanted.name if wanted.name and not is_pattern(wanted.name) else ""
     same = (
         listed_rule
         for listed_rule in target.initiators
         if str(wanted) in (str(listed_rule), listed_rule.name)
     )
-    rule = RuleIndex(target.initiators).first(name, address) or next(same, None)
+    index = RuleIndex(target.initiators)
+    rule = index.first(name, address, is_own_user=wanted.address is User.OWN) or next(same, None)
     if rule is None:
         return None
     return frozenset((target.luns if rule.luns is None else rule.luns).values())

@@ -15,6 +15,7 @@ from typing import Literal
 
 from ...config.iscsi_names import PREFIXES, check_name, copied_names, normalise
 from ...config.model import InitiatorRule
+from ...config.values import User
 from ...storage.text_file import IMAGE_SUFFIXES
 from .config_detection import CONFIG_SUFFIXES
 from .validation import check_initiator
@@ -163,6 +164,8 @@ def expand_initiator(text: str, known: Collection[str] = ()) -> str:
     name = normalise(text).removesuffix(".")
     if name.startswith(PREFIXES):
         return check_initiator(text)
+    if name == User.OWN:  # no initiator's short name may stand in for it
+        return name
     if (full := expand_name(name, known)) is not None:
         return full
     if name in _NOT_HOST_NAMES:
@@ -198,7 +201,8 @@ def microsoft_id(rule: InitiatorRule) -> str:
     """Return an `initiators` entry as an initiator ID of Microsoft's iSCSI Target Server."""
     if rule.name is not None or rule.address is None:
         return f"IQN:{rule}"
-    return f"{'IPAddress' if rule.address.version == 4 else 'IPv6Address'}:{rule}"
+    is_ipv6 = rule.network is not None and rule.network.version == 6
+    return f"{'IPv6Address' if is_ipv6 else 'IPAddress'}:{rule}"
 
 
 def _from_microsoft_id(text: str) -> str | None:
@@ -214,6 +218,8 @@ def _from_microsoft_id(text: str) -> str | None:
         if value != "*" and not normalise(value).startswith(PREFIXES):
             raise ValueError(f"has no iSCSI name after {match[1]}:")
         return check_initiator(value)
+    if value.lower() == User.OWN:  # as `microsoft_id` returns it
+        return User.OWN.value
     try:
         ipaddress.ip_network(value, strict=False)
     except ValueError:

@@ -194,6 +194,8 @@ class SessionReport(Activity):
     """false if it has left a ping without a response for 3 s, as after a power failure"""
     validator: bool
     """whether this belongs to `validate` or `bench`, which may use the name of a real node"""
+    own_user: bool
+    """whether it matches `me@localhost`: it runs on the server, as its user or root"""
     in_flight: int
     """the number of outstanding commands"""
 

@@ -7,20 +7,23 @@ from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 
 from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
-from ...config.values import Endpoint
+from ...config.values import Endpoint, User
 from ...iscsi.constants import ISCSI_PORT
+from ...linux.socket_owner import would_be_own_user
 from ...server.local_addresses import (
     address,
     enabled_portals,
     on_container_network,
+    private_network_of,
     specific_endpoints,
 )
 from ...server.running_config import RunningConfig
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
+from ..control.command_line import command_line
 from ..control.requests import ConnectRequest
 
-_WILDCARDS = ("0.0.0.0", "::")
+_WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # each with its loopback address
 _UNKNOWN = "ADDRESS"
 _QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 
@@ -73,6 +76,51 @@ def connect_lines(
     return _instructions(name, target, portals, has_two_gateways, discovery).lines()
 
 
+def allows_others(target: TargetConfig) -> bool:
+    """Return whether the target has an entry for anyone but the server's own user."""
+    return any(rule.address is not User.OWN for rule in target.initiators)
+
+
+def closed_target_lines(
+    name: str, target: TargetConfig, portals: Sequence[Endpoint], file: str
+) -> Iterator[str]:
+    """Like `connect_lines`, for a target that allows no other machine: show how to allow one."""
+    portal = _suggested(portals)
+    if not target.initiators:
+        yield "# No initiator can connect yet."
+    else:
+        yield f"# Only this user and root can connect, and only from this machine ({User.OWN})."
+    if (own := _own_user_portal(target, portal)) is not None:
+        yield "# QEMU"
+        yield _qemu(_location(own), name, target)
+    host = address(portal.host) if portal.host in _WILDCARDS else portal.host
+    if host == "localhost" or ip_address(host).is_loopback:
+        return
+    network = None if on_container_network() else private_network_of(host)
+    if target.chap:
+        yield "# To allow the computers on a network that have the CHAP secret:"
+    else:
+        yield "# To let every computer on a network read and write the disks, without CHAP:"
+    yield command_line("allow", file, network or "NETWORK/24")
+
+
+def _suggested(portals: Sequence[Endpoint]) -> Endpoint:
+    return min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
+
+
+def _own_user_portal(target: TargetConfig, portal: Endpoint) -> Endpoint | None:
+    """Return where `me@localhost` lets the server's user log in, or None if it does not."""
+    host = _WILDCARDS.get(portal.host, portal.host)
+    if target.lists_own_user and would_be_own_user(host):
+        return Endpoint(host, portal.port)
+    return None
+
+
+def _location(portal: Endpoint) -> str:
+    is_short = portal.port == ISCSI_PORT and ":" not in portal.host
+    return portal.host if is_short else str(portal)
+
+
 async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Json:
     """Return the connection commands for a `target`, as `lines`, and as `systems` and `notes`."""
     config, name = running.config, request.target
@@ -119,12 +167,12 @@ def _instructions(
 
     If the server runs in a container, `outer_host` is an address of its machine, if known.
     """
-    portal = min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
+    portal = _suggested(portals)
+    own_user_portal = _own_user_portal(target, portal)
     is_guess = portal.host in _WILDCARDS and on_container_network()
     if portal.host in _WILDCARDS:
         portal = Endpoint(outer_host or _UNKNOWN if is_guess else address(portal.host), portal.port)
-    is_short = portal.port == ISCSI_PORT and ":" not in portal.host
-    location = portal.host if is_short else str(portal)
+    location = _location(portal)
     rule, chap = suggested_chap(target)
     required = {"Header": target.header_digest, "Data": target.data_digest}
     digests = [kind for kind, setting in required.items() if setting == "required"]
@@ -150,16 +198,21 @@ def _instructions(
     allows_qemu = any(
         allowed.address or is_pattern(allowed.name or "") or allowed.name == _QEMU
         for allowed in target.initiators
+        if allowed.address is not User.OWN
     )
     windows = _windows(name, portal, login, has_two_gateways)
     linux = _linux(name, location, login, has_two_gateways)
-    qemu = _qemu(f"{location}/{name}/{min(target.luns, default=0)}", chap)
+    qemu = _qemu(location, name, target)
     qemu_title = "QEMU" if allows_qemu else f"QEMU, after you allow its initiator name: {_QEMU}"
+    if own_user_portal is not None and not allows_qemu:
+        qemu = _qemu(_location(own_user_portal), name, target)
+        qemu_title = "QEMU, on the server, as the server's user or root"
     if "Data" in digests:
         qemu_title = "QEMU, after you set data_digest to offered, because it has no data digests"
+    condition = "" if allows_others(target) else ", after you allow the node"
     systems = [
-        _System("Windows", "Windows PowerShell, as administrator", [*windows]),
-        _System("Linux", "Linux, as root, with open-iscsi", [*linux]),
+        _System("Windows", f"Windows PowerShell, as administrator{condition}", [*windows]),
+        _System("Linux", f"Linux, as root, with open-iscsi{condition}", [*linux]),
         _System("QEMU", qemu_title, [qemu]),
     ]
     return _Instructions(systems, notes)
@@ -226,8 +279,10 @@ def _linux_chap(record: str, section: str, chap: ChapConfig) -> Iterator[str]:
         yield f"{record} -o update -n {section}.auth.{key} -v {shlex.quote(value)}"
 
 
-def _qemu(url: str, chap: ChapConfig | None) -> str:
+def _qemu(location: str, name: str, target: TargetConfig) -> str:
     """Return a qemu-img command. libiscsi does not percent-decode the user name in a URL."""
+    url = f"{location}/{name}/{min(target.luns, default=0)}"
+    _, chap = suggested_chap(target)
     variables = ""
     if chap is not None and _PLAIN.fullmatch(chap.user):
         url = f"{chap.user}%SECRET@{url}"

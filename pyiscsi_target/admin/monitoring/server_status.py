@@ -9,7 +9,6 @@ from dataclasses import fields
 from pathlib import Path
 
 from ... import __version__
-from ...config.iscsi_names import PLACEHOLDERS
 from ...config.model import is_pattern
 from ...config.pipe import is_pipe
 from ...disks.disk import ServedDisk
@@ -102,8 +101,6 @@ class ServerStatus:
         self._alert_log = AlertLog(self._is_off)
         self._redundancy = redundancy
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
-        # The placeholder initiator names that have not logged in since the start.
-        self._unused_placeholders = PLACEHOLDERS
         # The number of the last event that was passed to the notifier.
         self._last_event = events.last_restored
         self.web: str | None = None  # the URL of the web UI
@@ -157,8 +154,6 @@ class ServerStatus:
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
             login_result = session.login_result
-            if login_result.initiator_name in self._unused_placeholders:
-                self._unused_placeholders -= {login_result.initiator_name}
             if login_result.initiator_alias:
                 alias = one_line(login_result.initiator_alias)[:ALIAS_LENGTH]
                 self._aliases[login_result.initiator_name] = alias
@@ -337,6 +332,7 @@ class ServerStatus:
             },
             "responding": session.appears_alive,
             "validator": peer.is_validator,
+            "own_user": peer.is_own_user,
             "in_flight": session.protocol.window.outstanding,
             **self._rates.describe(_key(session), session.counters(), now_s),
         }
@@ -363,10 +359,6 @@ class ServerStatus:
             for rule in target.initiators
             if rule.name is not None and not is_pattern(rule.name)
         }
-        # The example initiator names that `init` writes do not count as missing if they have never
-        # logged in and real nodes have other names.
-        if connected - PLACEHOLDERS or named - PLACEHOLDERS:
-            named -= self._unused_placeholders
         registered = {
             device_name(port)
             for unit in self._disks.units.values()

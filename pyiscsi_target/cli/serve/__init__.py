@@ -29,7 +29,7 @@ _IN_OVERVIEW = ("listening", "ready", "web")  # on a terminal, the overview repl
 )
 @config_option()
 @click.option("--size", "size_bytes", type=DISK_SIZE, help="Create missing images with this size.")
-@allow_option(default="the server's private networks")
+@allow_option(default="me@localhost, which is you, on this machine")
 @portal_option
 @click.option(
     "--web",

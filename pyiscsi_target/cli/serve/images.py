@@ -39,10 +39,11 @@ from ...config.editing.create import (
 from ...config.editing.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
 from ...config.load import ConfigError, config_error, load_config
 from ...config.model import Config, InitiatorRule
-from ...config.values import parse_endpoint
+from ...config.values import User, parse_endpoint
 from ...disks.identity.images import KnownDisks
 from ...iscsi.constants import ISCSI_PORT
-from ...server.local_addresses import in_container, private_networks
+from ...linux.socket_owner import in_user_namespace
+from ...server.local_addresses import in_container
 from ...state.store import is_in_use
 from ...storage.schemes import image_path
 from ...util import shell
@@ -167,30 +168,25 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
             path, (), f"already exists and does not include {images[0]}; to add it, run: {command}"
         )
     _require_config_directory(images)
-    if not options.allow and in_container() and not options.is_local:
+    # A rootless engine forwards a published port from inside the container, as its root.
+    if not (options.allow or options.is_local) and in_container() and in_user_namespace():
         raise click.UsageError(
-            "--allow is required in a container, because NAT can make every client's address"
-            " look private; specify each initiator's name, address or network, such as"
+            "--allow is required in a rootless container, because a published port can make every"
+            " client look local; specify each initiator's name, address or network, such as"
             " --allow 192.168.1.0/24"
         )
     disks = _new_disks(path, images, options, (), state_dir_for(path.absolute()))
-    initiators = options.allow or private_networks()
     create_config(
         path,
         _target_name(path.stem),
         disks,
-        initiators=initiators,
+        initiators=options.allow or [User.OWN.value],
         portals=options.portals,
         web=options.web,
     )
     inform(
         logging.INFO, f"Created {path}. It will be reused for these images, and you can edit it."
     )
-    if not options.allow:
-        inform(
-            logging.INFO,
-            f"Allowing the server's private networks (see --allow): {', '.join(initiators)}",
-        )
 
 
 def _new_disks(

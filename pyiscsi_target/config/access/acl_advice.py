@@ -32,16 +32,15 @@ def advise_acl(
         yield path, Unfinished("allows no initiators; add initiators = ['iqn...']")
     rules = RuleIndex(target.initiators)
     hidden = dict(hidden_settings(rules))
-    # By default, `serve IMAGE` allows the private networks of both IP versions, so that the list
-    # still works after a change of --portal. Recognize such a list by its two loopback networks, to
-    # avoid warning about its unused IP version.
+    # A list with both loopback networks, as earlier releases wrote for `serve IMAGE`, is meant for
+    # both IP versions. Do not warn about the one that is unused.
     is_dual_stack = _LOOPBACK.issubset(rule.address for rule in target.initiators)
     for index, rule in enumerate(target.initiators):
         where = (*path, "initiators", index)
         if rule.name is not None and (warning := _name_warning(rule.name)) is not None:
             yield where, warning
-        if rule.address is not None:
-            warning = _address_warning(rule.address, portals, is_dual_stack=is_dual_stack)
+        if rule.network is not None:
+            warning = _address_warning(rule.network, portals, is_dual_stack=is_dual_stack)
             if warning is not None:
                 yield where, warning
         first = rules.covering(rule) or rule

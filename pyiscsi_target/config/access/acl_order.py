@@ -20,6 +20,7 @@ server treats the reload as a revocation.
 from collections.abc import Collection, Iterator, Sequence
 
 from ..model import InitiatorRule
+from ..values import User
 from .acl_index import RuleIndex, covers
 
 SETTINGS = {
@@ -48,6 +49,8 @@ def is_exception(rule: InitiatorRule, general: InitiatorRule) -> bool:
     """Return whether `rule` is more specific than `general`, so that it belongs before it."""
     if rule.has_exact_name != general.has_exact_name:
         return rule.has_exact_name
+    if rule.address is User.OWN and general.network is not None:
+        return True
     return covers(general, rule) and not covers(rule, general)
 
 

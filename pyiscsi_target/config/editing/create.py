@@ -19,7 +19,6 @@ from ...util.durability import synced_file
 from ...util.errors import ErrorKind
 from ...util.files import remove, remove_if_empty, set_mode
 from ...util.permissions import give_to_owner, make_private_directory
-from ..iscsi_names import PLACEHOLDERS
 from ..load import ConfigError, config_error, load_config
 from ..model import DEFAULT_PORTALS
 from ..secret_uses import secret_uses
@@ -46,7 +45,7 @@ state_dir = {state_dir}
 _TARGET = """\
 [targets.{name}]
 luns = {{ {luns} }}
-# Allowed initiators: IQNs, patterns, IP addresses or networks.
+# Allowed initiators: IQNs, patterns, IP addresses, networks, or me@localhost (yourself).
 # To find a Windows node's IQN, run: (Get-InitiatorPort -ConnectionType iSCSI).NodeAddress
 initiators = [
 {initiators}]
@@ -92,7 +91,7 @@ def create_config(
     text = _TARGET.format(
         name=toml(target),
         luns=", ".join(f"{lun} = {toml(name)}" for lun, name in enumerate(disks)),
-        initiators="".join(map(_initiator_line, initiators)),
+        initiators="".join(f"    {toml(initiator)},\n" for initiator in initiators),
     )
     if chap:
         text += _CHAP.format(*(toml(name_in(path, file)) for file in secret_files))
@@ -100,11 +99,6 @@ def create_config(
 
     secrets = {file: random_secret() for file in secret_files} if chap else {}
     write_config(path, tomlkit.dumps(document), secrets)
-
-
-def _initiator_line(initiator: str) -> str:
-    comment = "  # replace with your node's IQN" if initiator in PLACEHOLDERS else ""
-    return f"    {toml(initiator)},{comment}\n"
 
 
 def create_empty_config(

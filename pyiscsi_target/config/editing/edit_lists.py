@@ -85,9 +85,18 @@ def replace_initiators(
 
 def _append(rules: Any, intended: list[Any], entries: Sequence[str]) -> None:
     for entry in entries:
-        element = _as_table(entry) if isinstance(rules, AoT) else entry
-        rules.append(element)
-        intended.append(element)
+        table = _as_table(entry)
+        if isinstance(rules, AoT):
+            rules.append(table)
+            intended.append(table)
+        elif len(table) > 1:  # a string cannot require both a name and an address
+            inline = tomlkit.inline_table()
+            inline.update(table)
+            rules.append(inline)
+            intended.append(table)
+        else:
+            rules.append(entry)
+            intended.append(entry)
 
 
 def remove_initiator(document: TOMLDocument, target: str, initiator: str) -> bool:
@@ -158,6 +167,9 @@ def written_entries(document: Mapping[str, Any], target: str) -> dict[str, Mappi
 
 
 def _as_table(entry: str) -> dict[str, str]:
+    name, _, address = entry.partition(" at ")
+    if address:
+        return {"name": name, "address": address}
     if InitiatorRule.from_str(entry).name is None:
         return {"address": entry}
     return {"name": entry}

@@ -12,7 +12,7 @@ from pydantic import (
 )
 
 from .. import iscsi_names
-from ..values import parse_network
+from ..values import Network, User, parse_network
 from .authentication import Authentication, ChapList, MutualChap
 from .display import Display, Group
 from .fields import (
@@ -38,7 +38,9 @@ class InitiatorRule(Authentication):
         description="An initiator name, or a pattern with `*`, `?` and `[...]`.",
     )
     address: Restored[AddressRule | None] = Field(
-        default=None, description="Address or network that the initiator connects from."
+        default=None,
+        description="Address or network that the initiator connects from. `me@localhost` stands for"
+        " the server's user and root, on the server itself.",
     )
     luns: Restored[LunMap | None] = Field(
         default=None,
@@ -68,6 +70,8 @@ class InitiatorRule(Authentication):
         value = copied[0] if copied else value
         if value[:4].lower() in iscsi_names.PREFIXES:
             return {"name": value}
+        if value.lower() == User.OWN:
+            return {"address": value}
         if is_pattern(value):
             return {"address" if _is_network(value) else "name": value}
         try:
@@ -99,8 +103,13 @@ class InitiatorRule(Authentication):
         return self.name is not None and not is_pattern(self.name)
 
     @property
+    def network(self) -> Network | None:
+        """The `address`, unless that is `me@localhost`."""
+        return None if self.address is User.OWN else self.address
+
+    @property
     def has_exact_address(self) -> bool:
-        return self.address is not None and self.address.num_addresses == 1
+        return self.network is not None and self.network.num_addresses == 1
 
     @property
     def is_node(self) -> bool:
@@ -119,8 +128,8 @@ class InitiatorRule(Authentication):
 
     def __str__(self) -> str:
         address = str(self.address or "")
-        if self.address is not None and self.address.num_addresses == 1:
-            address = str(self.address.network_address)
+        if self.network is not None and self.has_exact_address:
+            address = str(self.network.network_address)
         return " at ".join(part for part in (self.name, address) if part)
 
 
@@ -235,6 +244,11 @@ class TargetConfig(Authentication):
     def luns_of(self, rule: InitiatorRule) -> Mapping[int, str]:
         """Return the LUN map (LUN to disk name) that a rule of this target grants."""
         return self.luns if rule.luns is None else rule.luns
+
+    @property
+    def lists_own_user(self) -> bool:
+        """Whether the target has an entry for `me@localhost`."""
+        return any(rule.address is User.OWN for rule in self.initiators)
 
     @property
     def all_luns(self) -> list[tuple[int, str]]:

@@ -5,6 +5,7 @@ Access is denied unless a rule matches. This module works on config values only.
 
 import ipaddress
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from ...config import iscsi_names
 from ...config.access.acl_index import Address as Address
@@ -25,6 +26,14 @@ _DIGEST_OFFERS: Mapping[Digest, str] = {
 }
 
 
+class Source(NamedTuple):
+    """Where a login comes from."""
+
+    address: str
+    is_own_user: bool = False
+    """Whether the client matches `me@localhost`."""
+
+
 class Acl:
     """The rules of one target. The first match applies."""
 
@@ -32,9 +41,11 @@ class Acl:
         self._rules = RuleIndex(target.initiators)
         self._target = target
 
-    def rule_for(self, name: str, address: Address | None) -> InitiatorRule | None:
+    def rule_for(
+        self, name: str, address: Address | None, is_own_user: bool
+    ) -> InitiatorRule | None:
         """Return the rule that allows an initiator, given its normalized name."""
-        return self._rules.first(name, address)
+        return self._rules.first(name, address, is_own_user=is_own_user)
 
     def lists_name(self, name: str) -> bool:
         return any(rule.name is not None for rule in self._rules.of_name(name))
@@ -68,35 +79,38 @@ class ConfiguredTargets:
         """Return the target with this name, ignoring case."""
         return self._targets.get(iscsi_names.normalise(target_name))
 
-    def luns_for(self, target_name: str, initiator_name: str, address: str) -> LunMap | None:
+    def luns_for(self, target_name: str, initiator_name: str, source: Source) -> LunMap | None:
         """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
         name = iscsi_names.normalise(target_name)
-        rule = self.rule_for(name, initiator_name, address)
+        rule = self.rule_for(name, initiator_name, source)
         if rule is None or not self._targets[name].enabled:
             return None
         return self._targets[name].luns_of(rule)
 
-    def rule_for(self, target_name: str, initiator_name: str, address: str) -> InitiatorRule | None:
+    def rule_for(
+        self, target_name: str, initiator_name: str, source: Source
+    ) -> InitiatorRule | None:
         """Return the rule that allows an initiator on a target, even on a disabled one."""
         acl = self._acls.get(iscsi_names.normalise(target_name))
         if acl is None:
             return None
-        return acl.rule_for(iscsi_names.normalise(initiator_name), parse_address(address))
+        initiator = iscsi_names.normalise(initiator_name)
+        return acl.rule_for(initiator, parse_address(source.address), source.is_own_user)
 
     def authentication(
-        self, target_name: str, initiator_name: str, address: str
+        self, target_name: str, initiator_name: str, source: Source
     ) -> Authentication | None:
         """Return the CHAP settings of the initiator's rule, or else those of the target.
 
         Returns None if the target is unknown.
         """
-        rule = self.rule_for(target_name, initiator_name, address)
+        rule = self.rule_for(target_name, initiator_name, source)
         return rule if rule is not None and rule.chap else self.get(target_name)
 
-    def visible_authentications(self, initiator_name: str, address: str) -> list[Authentication]:
+    def visible_authentications(self, initiator_name: str, source: Source) -> list[Authentication]:
         """Return the initiator's CHAP settings at each visible target that requires CHAP."""
-        visible = self.visible_targets(initiator_name, address)
-        found = (self.authentication(name, initiator_name, address) for name in visible)
+        visible = self.visible_targets(initiator_name, source)
+        found = (self.authentication(name, initiator_name, source) for name in visible)
         return [
             authentication
             for authentication in found
@@ -119,16 +133,19 @@ class ConfiguredTargets:
         name = iscsi_names.normalise(initiator_name)
         return any(acl.lists_name(name) for acl in self._acls.values())
 
-    def visible_targets(self, initiator_name: str, address: str) -> list[str]:
+    def visible_targets(self, initiator_name: str, source: Source) -> list[str]:
         """Return the enabled targets that allow the initiator, for discovery."""
-        allowing = self.allowing_targets(initiator_name, address)
+        allowing = self.allowing_targets(initiator_name, source)
         return [name for name in allowing if self._targets[name].enabled]
 
-    def allowing_targets(self, initiator_name: str, address: str) -> list[str]:
+    def allowing_targets(self, initiator_name: str, source: Source) -> list[str]:
         """Return the targets that allow the initiator, including disabled ones."""
-        initiator, source = iscsi_names.normalise(initiator_name), parse_address(address)
+        initiator = iscsi_names.normalise(initiator_name)
+        address = parse_address(source.address)
         return [
-            name for name, acl in self._acls.items() if acl.rule_for(initiator, source) is not None
+            name
+            for name, acl in self._acls.items()
+            if acl.rule_for(initiator, address, source.is_own_user) is not None
         ]
 
 

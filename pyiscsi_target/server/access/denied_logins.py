@@ -6,15 +6,17 @@ per name, address and target. When it is full, the address with the most entries
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from ...config.iscsi_names import check_form, copied_names, normalise
-from ...config.model import Config
+from ...config.model import Config, TargetConfig
 from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import NO_TARGET
 from ...log import iso_time, never_raises
 from ...util.printable import one_line
+from ..local_addresses import is_local
+from .acl import Source
 
 DENIED_LOGINS_MAX = 64
 # How long a dismissal lasts. Initiators retry every few seconds, which would otherwise undo it.
@@ -46,6 +48,11 @@ class DeniedLogin:
     reason: str
     time: str  # ISO 8601
     status: str  # the name of the login status: authorization_failure, ...
+    own_user: bool = False  # whether the initiator matches `me@localhost`
+
+    @property
+    def source(self) -> Source:
+        return Source(self.address, self.own_user)
 
 
 def name_correction(initiator: str) -> str | None:
@@ -72,6 +79,17 @@ def name_correction(initiator: str) -> str | None:
     return f"Remove {extra_text} from the initiator name on that host, and retry."
 
 
+def entry_for(initiator: str, address: str, targets: Iterable[TargetConfig]) -> str:
+    """Return the entry that allows a denied initiator on one of `targets`.
+
+    If `me@localhost` has kept out another local user, the entry also requires the address. The name
+    alone could open the target to the network, because every QEMU has the same default name.
+    """
+    if any(target.lists_own_user for target in targets) and is_local(address):
+        return f"{initiator} at {address}"
+    return initiator
+
+
 class DeniedLogins:
     """The latest denied login of each initiator at each target, newest last."""
 
@@ -95,6 +113,8 @@ class DeniedLogins:
         target: str,
         reason: str,
         status: LoginStatus = LoginStatus.AUTHORIZATION_FAILURE,
+        *,
+        is_own_user: bool = False,
     ) -> None:
         """Record a denied login. The login has verified that the names are short and printable."""
         key, name = (initiator, address, target), status.name.lower()
@@ -106,7 +126,7 @@ class DeniedLogins:
             ((busiest, _),) = Counter(key[1] for key in self._logins).most_common(1)
             del self._logins[next(key for key in self._logins if key[1] == busiest)]
         self._logins[key] = DeniedLogin(
-            initiator, address, target, one_line(reason), iso_time(time.time()), name
+            initiator, address, target, one_line(reason), iso_time(time.time()), name, is_own_user
         )
 
     def dismiss(self, initiator: str, *, dry_run: bool = False) -> int:

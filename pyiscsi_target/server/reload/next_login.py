@@ -158,7 +158,7 @@ class _Rehearsal:
 
     def _luns(self, host: ConnectedHost, peer: Peer) -> Iterator[Finding]:
         name = host.login.initiator_name
-        luns = self._running.targets.luns_for(host.target, name, peer.address) or {}
+        luns = self._running.targets.luns_for(host.target, name, peer.source) or {}
         mapped = self._running.config.targets[host.target].disks
         for lun, disk in host.luns.items():
             if luns.get(lun) != disk:

@@ -231,18 +231,18 @@ class Reloader:
             nexus, device = session.nexus, session.device
             if nexus is None or device is None:
                 continue
-            address = session.connection.peer.address
-            luns = self.running.luns_for(device.name, nexus.initiator_name, address)
+            source = session.connection.peer.source
+            luns = self.running.luns_for(device.name, nexus.initiator_name, source)
             for peer in (connection.peer for connection in session.connections.values()):
                 if self.running.config.server.is_disabled(peer.local_address) or (
-                    luns != self.running.luns_for(device.name, nexus.initiator_name, peer.address)
+                    luns != self.running.luns_for(device.name, nexus.initiator_name, peer.source)
                 ):
                     luns = None  # all connections of a session must get the same LUNs
             effect = effect_on(
                 _open_session(session, nexus, session.connection.peer),
                 None if luns is None else _names(luns),
             )
-            nexus.limit = self.running.rate_limit_for(device.name, nexus.initiator_name, address)
+            nexus.limit = self.running.rate_limit_for(device.name, nexus.initiator_name, source)
             units = set() if luns is None else set(luns.values())
             for unit in set(nexus.luns.values()) - units:
                 unit.revoke(nexus)
@@ -271,6 +271,7 @@ def _open_session(session: Session, nexus: MappedNexus, peer: Peer) -> OpenSessi
         nexus.lost_luns,
         peer.local_address,
         nexus.is_validator,
+        peer.is_own_user,
     )
 
 

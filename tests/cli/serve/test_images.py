@@ -3,7 +3,6 @@
 import asyncio
 import os
 from contextlib import closing
-from ipaddress import IPv4Network
 from pathlib import Path
 
 import click
@@ -27,7 +26,7 @@ NEW = Options(size_bytes=8 * MIB, allow=(NODE,), portals=("127.0.0.1:0",))
 @pytest.fixture(autouse=True)
 def on_a_host(monkeypatch):
     monkeypatch.setattr(module, "in_container", lambda: False)
-    monkeypatch.setattr(module, "private_networks", lambda: ["10.1.2.0/24"])
+    monkeypatch.setattr(module, "in_user_namespace", lambda: True)
 
 
 def images(folder, *names):
@@ -86,18 +85,19 @@ def test_images_are_added_to_a_target_with_an_uppercase_name(tmp_path):
     assert luns(load_config(path)) == {0: "a", 1: "b"}
 
 
-def test_private_networks_are_allowed_by_default(tmp_path, capsys):
+def test_only_this_user_is_allowed_by_default(tmp_path):
     config = load_config(config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB)))
     (target,) = config.targets.values()
-    assert [rule.address for rule in target.initiators] == [IPv4Network("10.1.2.0/24")]
-    assert "private networks (see --allow): 10.1.2.0/24" in capsys.readouterr().out
+    assert [*map(str, target.initiators)] == ["me@localhost"]
 
 
-def test_allow_is_required_in_a_container(tmp_path, monkeypatch):
+def test_allow_is_required_only_in_a_rootless_container(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "in_container", lambda: True)
     with pytest.raises(click.UsageError, match="such as --allow 192"):
         config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB))
     assert list(tmp_path.iterdir()) == []
+    monkeypatch.setattr(module, "in_user_namespace", lambda: False)
+    assert config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB)).exists()
 
 
 def test_a_loopback_portal_in_a_container_needs_no_allow(tmp_path, monkeypatch):
@@ -106,7 +106,7 @@ def test_a_loopback_portal_in_a_container_needs_no_allow(tmp_path, monkeypatch):
     options = Options(size_bytes=MIB, portals=("127.0.0.1:0", "[::1]:0"))
     assert luns(load_config(config_for(images(tmp_path, "a.img"), options))) == {0: "a"}
     options = Options(size_bytes=MIB, portals=("127.0.0.1:0", "0.0.0.0:0"))
-    with pytest.raises(click.UsageError, match="--allow is required in a container"):
+    with pytest.raises(click.UsageError, match="--allow is required in a rootless container"):
         config_for(images(tmp_path, "b.img"), options)
 
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyiscsi_target.config.access.name_patterns import can_match
 from pyiscsi_target.config.load import load_config, warnings_of
 from pyiscsi_target.config.values import likely_typo
-from pyiscsi_target.server.access.acl import ConfiguredTargets
+from pyiscsi_target.server.access.acl import ConfiguredTargets, Source
 from tests.support.servers.live import config_of
 from tests.support.servers.server import TARGET
 
@@ -16,7 +16,7 @@ NODE = "iqn.2026-11.lab.example:node1"
 
 def allows(directory, rules, name, address="192.0.2.7"):
     config = config_of(directory, targets={TARGET: {"initiators": rules}})
-    return ConfiguredTargets(config).luns_for(TARGET, name, address) is not None
+    return ConfiguredTargets(config).luns_for(TARGET, name, Source(address)) is not None
 
 
 def warnings(directory, rules):

@@ -5,7 +5,7 @@ import pytest
 from pyiscsi_target.config.editing.ceph_iscsi import parse_gateways
 from pyiscsi_target.config.editing.ceph_iscsi_import import take_over
 from pyiscsi_target.config.load import ConfigError, load_config, warnings_of
-from pyiscsi_target.server.access.acl import ConfiguredTargets
+from pyiscsi_target.server.access.acl import ConfiguredTargets, Source
 from tests.support.ceph import ceph_iscsi
 from tests.support.ceph.ceph_iscsi import (
     ENCRYPTED,
@@ -40,7 +40,7 @@ def run_import(folder, targets, *, images=IMAGES, **more):
 
 
 def luns_of(config, initiator, name=TARGET):
-    luns = ConfiguredTargets(config).luns_for(name, initiator, "192.0.2.9")
+    luns = ConfiguredTargets(config).luns_for(name, initiator, Source("192.0.2.9"))
     return None if luns is None else dict(luns)
 
 

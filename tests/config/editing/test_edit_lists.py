@@ -79,12 +79,10 @@ def run(config, command):
 def test_sample_lab_keeps_its_other_entries_and_comments(tmp_path):
     config = tmp_path / "lab.toml"
     config.write_text(shipped_config("lab.toml"))
-    expected = [*map(str, load_config(config).targets[TARGET].initiators), NEW[0]]
-    expected.remove("::1")
     assert run(config, f"allow {NEW[0]}").exit_code == 0
-    assert run(config, "deny ::1").exit_code == 0
-    assert [*map(str, load_config(config).targets[TARGET].initiators)] == expected
-    assert f'# and IPv6\n    "{NEW[0]}",\n]' in config.read_text()
+    assert [*map(str, load_config(config).targets[TARGET].initiators)] == ["me@localhost", NEW[0]]
+    assert run(config, f"deny {NEW[0]}").exit_code == 0
+    assert config.read_text() == shipped_config("lab.toml")
 
 
 @pytest.mark.parametrize(

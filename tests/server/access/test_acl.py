@@ -5,7 +5,7 @@ import pytest
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.iscsi.chap import Credentials
 from pyiscsi_target.iscsi.keys import Limits as EngineLimits
-from pyiscsi_target.server.access.acl import ConfiguredTargets, credentials, engine_limits
+from pyiscsi_target.server.access.acl import ConfiguredTargets, Source, credentials, engine_limits
 from tests.support.servers.live import config_of
 
 CONFIG = """
@@ -62,26 +62,28 @@ def targets(tmp_path):
     ],
 )
 def test_the_first_matching_rule_decides(targets, initiator, address, luns):
-    assert targets.luns_for(NAMED, initiator, address) == luns
+    assert targets.luns_for(NAMED, initiator, Source(address)) == luns
 
 
 def test_target_without_rules_allows_nobody(targets):
-    assert targets.luns_for(CLOSED, "iqn.1991-05.com.microsoft:node1.lab", "127.0.0.1") is None
+    assert (
+        targets.luns_for(CLOSED, "iqn.1991-05.com.microsoft:node1.lab", Source("127.0.0.1")) is None
+    )
 
 
 def test_unknown_target_allows_nobody(targets):
-    assert targets.luns_for("iqn.2026-11.lab.example:none", "iqn.x", "127.0.0.1") is None
+    assert targets.luns_for("iqn.2026-11.lab.example:none", "iqn.x", Source("127.0.0.1")) is None
     assert targets.get("iqn.2026-11.lab.example:none") is None
 
 
 def test_target_names_are_case_insensitive(targets):
-    assert targets.luns_for(OPEN.upper(), "iqn.x", "127.0.0.1") == {0: "b"}
+    assert targets.luns_for(OPEN.upper(), "iqn.x", Source("127.0.0.1")) == {0: "b"}
     assert targets.get(OPEN.upper()) is targets.get(OPEN) is not None
 
 
 def test_discovery_shows_only_targets_that_allow_the_initiator(targets):
-    assert targets.visible_targets("iqn.1993-08.org.debian:x", "192.0.2.9") == [OPEN]
-    assert targets.visible_targets("iqn.1994-05.com.redhat:x", "192.0.2.9") == [NAMED, OPEN]
+    assert targets.visible_targets("iqn.1993-08.org.debian:x", Source("192.0.2.9")) == [OPEN]
+    assert targets.visible_targets("iqn.1994-05.com.redhat:x", Source("192.0.2.9")) == [NAMED, OPEN]
 
 
 def test_config_is_converted_to_engine_credentials_and_limits(tmp_path):

@@ -5,6 +5,7 @@ import pytest
 from pyiscsi_target.admin.control import ControlError, ask, asking
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.server import connections
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.open import open_image
 from tests.support.protocol.peer import INITIATOR
@@ -32,7 +33,7 @@ async def test_a_disabled_target_is_offline_and_keeps_its_reservation(tmp_path, 
         assert (await request("reload"))["applied"]
         with pytest.raises(LoginRefused):
             await live.log_in()
-        assert live.app.running.targets.visible_targets(INITIATOR, "127.0.0.1") == []
+        assert live.app.running.targets.visible_targets(INITIATOR, Source("127.0.0.1")) == []
         status = await request("status")
         assert not status["targets"][0]["enabled"]
         assert status["sessions"] == status["missing"] == []

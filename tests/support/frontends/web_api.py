@@ -22,6 +22,7 @@ from pyiscsi_target.admin.jobs import operations
 from pyiscsi_target.admin.jobs.process import ActionRun, RunProgress, RunResult, Worker, encode
 from pyiscsi_target.web.actions import operations as web_operations
 from pyiscsi_target.web.app import web_app
+from pyiscsi_target.web.client import OWN_USER
 from pyiscsi_target.web.feed import Feed
 from tests.support.servers.live import Live, config_of, serving
 
@@ -85,6 +86,7 @@ class WebApi:
             "client": (client, 50000),
             "server": ("127.0.0.1", 9860),
             "scheme": scheme,
+            OWN_USER: True,
             "headers": [(name.encode(), value.encode()) for name, value in given.items()],
         }
         requests = [{"type": "http.request", "body": json.dumps(body).encode()}]

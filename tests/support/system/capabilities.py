@@ -227,6 +227,12 @@ def _counts_context_switches(_: Path) -> bool:
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw - before >= sleeps // 2
 
 
+def _reports_socket_owners(_: Path) -> bool:
+    sock_diag = 4
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, sock_diag):
+        return True
+
+
 HOLES = Capability("punch and find holes in temporary files", _punches_holes)
 ANCHORS = Capability("reserve ranges of temporary files, and find them", _reports_reserved_ranges)
 COPY_FILE_RANGE = Capability("use copy_file_range", _copies_ranges)
@@ -236,4 +242,5 @@ MOUNT_IDS = Capability("report the mount of an open file", _reports_mount_id)
 ACLS = Capability("use POSIX ACLs", _reads_acl)
 QEMU_LOCKS = Capability("lock /dev/null, so QEMU ignores all locks", _locks_null_device)
 TCP_COUNTERS = Capability("report byte counts in TCP_INFO", _counts_tcp_bytes)
+SOCKET_OWNERS = Capability("report the owner of a socket", _reports_socket_owners)
 CONTEXT_SWITCHES = Capability("count a thread's context switches", _counts_context_switches)

@@ -22,8 +22,8 @@ def deny(suffix):
     """Deny initiators whose name ends in `suffix`."""
     real = Acl.rule_for
 
-    def rule_for(acl, initiator_name, address):
-        return None if initiator_name.endswith(suffix) else real(acl, initiator_name, address)
+    def rule_for(acl, initiator_name, *source):
+        return None if initiator_name.endswith(suffix) else real(acl, initiator_name, *source)
 
     return rule_for
 

@@ -30,7 +30,7 @@ from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
 from ..applying import apply_edit, apply_to_server
 from ..configs import listed, relative_path, require_target
 from ..context import ActionContext, Outcome, Password, change
-from ..inventory import address_of, current_status, host_sessions
+from ..inventory import current_status, host_sessions, source_of
 from ..result_lines import NextStep
 from ..secret_files import saved_copy
 
@@ -367,7 +367,7 @@ def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> Non
         for session in host_sessions(status["sessions"])
         if session["target"] == target
         # Skip the initiators that have their own secret.
-        and targets.authentication(target, session["initiator"], address_of(session))
+        and targets.authentication(target, session["initiator"], source_of(session))
         is targets.get(target)
     }
     if initiators:

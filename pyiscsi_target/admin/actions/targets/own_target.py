@@ -14,9 +14,10 @@ from ....config.load import load_config
 from ....config.model import Authentication, Config, TargetConfig, is_pattern
 from ....config.own_addresses import is_usable, resolve
 from ....config.secret_uses import unusable_secrets
-from ....config.values import Endpoint, parse_endpoint
+from ....config.values import Endpoint, User, parse_endpoint
 from ....linux import debian_service
-from ....server.access.acl import ConfiguredTargets, credentials
+from ....linux.socket_owner import would_be_own_user
+from ....server.access.acl import ConfiguredTargets, Source, credentials
 from ....server.local_addresses import address, enabled_portals, source_address, specific_endpoints
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
@@ -88,7 +89,8 @@ def find_access(
         choices += _allowed_names(config.targets[target], len(names))
     for choice in choices:
         for portal in portals:
-            source = source_address_for(portal)
+            host = source_address_for(portal)
+            source = Source(host, would_be_own_user(host))
             group = _largest_group(targets, target, choice, source)
             if group and (may_rename or len(group) == len(set(names))):
                 required = targets.authentication(target, group[0], source)
@@ -112,7 +114,10 @@ def find_access(
         return TargetAccess(url, tuple(names), None, discovery, needs_rule=True, caveats=caveats)
     if may_add_rule and not config.targets[target].initiators:
         raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
-    arguments = {"initiators": source_address_for(portals[0]), "target": target}
+    # The server's address would also allow its other users, so it is only the fallback.
+    host = source_address_for(portals[0])
+    entry = User.OWN.value if would_be_own_user(host) else host
+    arguments = {"initiators": entry, "target": target}
     allow = Remedy("Allow the server", "allow", arguments, str(file))
     raise UsageError(
         f"{why}; run this command on an initiator with the target's URL, or to allow the server,"
@@ -182,13 +187,13 @@ def _instance_of(pattern: str, number: int) -> str:
 
 
 def _largest_group(
-    targets: ConfiguredTargets, target: str, names: Sequence[str], host: str
+    targets: ConfiguredTargets, target: str, names: Sequence[str], source: Source
 ) -> tuple[str, ...]:
     """Return the largest group of `names` that are allowed with the same CHAP secrets and LUNs."""
     groups: dict[object, list[str]] = defaultdict(list)
     for name in dict.fromkeys(names):
-        if (luns := targets.luns_for(target, name, host)) is not None:
-            required = targets.authentication(target, name, host)
+        if (luns := targets.luns_for(target, name, source)) is not None:
+            required = targets.authentication(target, name, source)
             assert required is not None
             secrets = tuple(
                 (chap.name, chap.secret, chap.mutual_name, chap.mutual_secret)

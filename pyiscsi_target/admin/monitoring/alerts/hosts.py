@@ -9,7 +9,7 @@ from ....iscsi.chap import MUTUAL_NOT_CONFIGURED
 from ....iscsi.constants import LoginStatus
 from ....iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
 from ....log import iso_time
-from ....server.access.denied_logins import DeniedLogin, name_correction
+from ....server.access.denied_logins import DeniedLogin, entry_for, name_correction
 from ....server.close_reason import CloseReason
 from ....server.connection import Connection
 from ....server.connections import Connections
@@ -182,15 +182,18 @@ class HostAlerts:
             )
         if login.status != LoginStatus.AUTHORIZATION_FAILURE.name.lower():
             return self._other_remedy(login)
-        seen = self._running.targets.allowing_targets(login.initiator, login.address)
+        seen = self._running.targets.allowing_targets(login.initiator, login.source)
         if login.target in seen or (seen and login.target not in config.targets):
             return None, None
         if correction := name_correction(login.initiator):
             return correction, None
         if not config.targets:
             return "Create a target first, then allow the initiator.", create
+        wanted = config.targets.get(login.target)
+        targets = config.targets.values() if wanted is None else [wanted]
+        entry = entry_for(login.initiator, login.address, targets)
         return "To allow it:", self._remedy(
-            "Allow", "admit", initiator=login.initiator, **_target(config, login)
+            "Allow", "admit", initiator=entry, **_target(config, login)
         )
 
     def _other_remedy(self, login: DeniedLogin) -> tuple[str | None, Remedy | None]:
@@ -214,13 +217,13 @@ def _chap_remedy(login: DeniedLogin, running: RunningConfig) -> str | None:
     discovery = running.config.server.discovery
     needed: Sequence[Authentication | None]
     if not is_discovery:
-        needed = [targets.authentication(login.target, login.initiator, login.address)]
+        needed = [targets.authentication(login.target, login.initiator, login.source)]
     elif discovery.chap:
         needed = [discovery]
     elif login.reason == CHAP_REQUIRED:
         return None
     else:
-        needed = targets.visible_authentications(login.initiator, login.address)
+        needed = targets.visible_authentications(login.initiator, login.source)
     with_chap = [
         authentication
         for authentication in needed

@@ -44,6 +44,8 @@ class Loss:
     """The event loop time since which no host has been connected to the initiator's disks."""
     was_missing: bool = False
     """Whether the other nodes have run without the initiator, and it has not returned since."""
+    is_own_user: bool = False
+    """Whether the lost connection matched `me@localhost`."""
 
     @property
     def is_kept(self) -> bool:
@@ -105,6 +107,7 @@ class LostPaths:
         """Record a lost connection, given the `paths` of all connections of its initiator."""
         lost = paths[closed]
         loss = self.losses.setdefault(lost, Loss(time.time(), set(), set()))
+        loss.is_own_user = closed.peer.is_own_user
         for connection, path in paths.items():
             # Boot firmware, or a host with a new address, leaves a dead connection behind. The
             # connection that has replaced the dead one does not count as another path.

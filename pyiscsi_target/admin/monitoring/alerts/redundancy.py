@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from ....config.values import Endpoint
+from ....server.access.acl import Source
 from ....server.running_config import RunningConfig
 from ....util.remedy import Remedy
 from .alert import Alert
@@ -74,7 +75,8 @@ class Redundancy:
         if not any(_covers(portal, path.portal) for portal in server.portals):
             return False
         luns_for = self._running.targets.luns_for
-        return any(luns_for(target, path.initiator, path.address) for target in loss.targets)
+        source = Source(path.address, loss.is_own_user)
+        return any(luns_for(target, path.initiator, source) for target in loss.targets)
 
     def _notice_if_off(self, path: NetworkPath, loss: Loss, now_s: float) -> None:
         if self._is_cluster_running(path, loss):
@@ -105,8 +107,9 @@ class Redundancy:
 
     def _is_cluster_running(self, path: NetworkPath, loss: Loss) -> bool:
         """Return whether the initiator, or a host with which it shares a writable disk, is up."""
+        source = Source(path.address, loss.is_own_user)
         for target in loss.targets:
-            luns = self._running.luns_for(target, path.initiator, path.address) or {}
+            luns = self._running.luns_for(target, path.initiator, source) or {}
             for unit in luns.values():
                 is_relevant = not unit.read_only or path.initiator in unit.hosts
                 if is_relevant and not unit.monitor.is_off:

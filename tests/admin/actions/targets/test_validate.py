@@ -8,6 +8,7 @@ import pytest
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.targets.validate import Validate
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.util.errors import ExpectedError
 from pyiscsi_target.validate import node_names
 from tests.support.frontends.web_api import serving_web_api
@@ -52,12 +53,12 @@ async def test_target_that_allows_only_remote_addresses_is_validated(tmp_path):
         assert (await page.do(preview))["result"]["conclusion"] == "ready"
         assert page.config.read_text() == before
         (target,), name = running.config.targets, node_names(2)[0]
-        assert running.luns_for(target, name, "127.0.0.1") is None
+        assert running.luns_for(target, name, Source("127.0.0.1")) is None
 
         rule = {"target": target, "host": "127.0.0.1", "names": [name]}
         await asyncio.to_thread(ask, page.state_dir, "allow_validator", **rule)
-        assert running.targets.authentication(target, name, "127.0.0.1").chap
-        assert running.luns_for(target, name, "192.0.2.8") is None
+        assert running.targets.authentication(target, name, Source("127.0.0.1")).chap
+        assert running.luns_for(target, name, Source("192.0.2.8")) is None
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ from pyiscsi_target.admin.monitoring.alerts import disks as disk_alerts
 from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Alert, summary
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import write_16
-from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.target.login import NO_TARGET
 from pyiscsi_target.storage.base import StorageError, StorageFault
@@ -194,8 +193,8 @@ async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
 
 
 @pytest.mark.slow
-async def test_placeholder_nodes_are_not_missing_next_to_real_ones(tmp_path):
-    targets = {TARGET: {"initiators": [*PLACEHOLDERS, INITIATOR]}}
+async def test_named_node_is_missing_until_it_logs_in(tmp_path):
+    targets = {TARGET: {"initiators": ["me@localhost", INITIATOR]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         assert (await request(live, "status"))["missing"] == [INITIATOR]
         await live.log_in()
