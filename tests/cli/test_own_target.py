@@ -59,7 +59,7 @@ async def test_error_explains_why_validation_cannot_run(tmp_path):
         chap = tmp_path / "chap"
         chap.write_text('name = "nodes"\nsecret = "0123456789abcdef"\n')
         chap.chmod(0o600)
-        assert f"allow {file} 127.0.0.1" in await fails(*command, "--chap-file", chap, status=2)
+        assert f"allow {file} me@localhost" in await fails(*command, "--chap-file", chap, status=2)
         assert "does not allow" in await fails(*command, "--initiator-name", NODES[0], status=2)
 
 

@@ -10,6 +10,7 @@ from pyiscsi_target.iscsi.constants import LoginStatus
 from pyiscsi_target.iscsi.keys import Limits, Parameters
 from pyiscsi_target.iscsi.target.login import LoginError, LoginOptions, LoginResult
 from pyiscsi_target.scsi.task import Nexus
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.server.sessions import Session, SessionRegistry
 from tests.support.protocol.engine import INITIATOR_NAME, ISID, TARGET_NAME
 from tests.support.servers.running_config import make_running_config
@@ -45,7 +46,7 @@ class Connection:
     registry: SessionRegistry
     session: Session | None = None
     closed: bool = False
-    peer = SimpleNamespace(is_validator=False)
+    peer = SimpleNamespace(is_validator=False, source=Source("127.0.0.1"))
 
     def close(self, reason, *, nexus_lost):
         self.closed = True

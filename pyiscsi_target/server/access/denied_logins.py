@@ -11,11 +11,11 @@ from dataclasses import dataclass
 
 from ...config.iscsi_names import check_form, copied_names, normalise
 from ...config.model import Config, TargetConfig
+from ...config.own_addresses import has_address
 from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import NO_TARGET
 from ...log import iso_time, never_raises
 from ...util.printable import one_line
-from ..local_addresses import is_local
 from .acl import Source
 
 DENIED_LOGINS_MAX = 64
@@ -85,7 +85,7 @@ def entry_for(initiator: str, address: str, targets: Iterable[TargetConfig]) -> 
     If `me@localhost` has kept out another local user, the entry also requires the address. The name
     alone could open the target to the network, because every QEMU has the same default name.
     """
-    if any(target.lists_own_user for target in targets) and is_local(address):
+    if any(target.lists_own_user for target in targets) and has_address(address):
         return f"{initiator} at {address}"
     return initiator
 

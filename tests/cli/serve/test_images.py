@@ -168,7 +168,7 @@ def test_restart_keeps_the_saved_rules_and_warns_of_differences(
 
 
 def test_allow_that_would_replace_a_saved_network_is_rejected(tmp_path, capsys):
-    path = config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB))
+    path = config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB, allow=[NETWORK]))
     with pytest.raises(ConfigError, match=f"does not include {NODE}"):
         config_for(images(tmp_path, "a.img"), Options(allow=[NODE]))
     assert f"deny {path} {NETWORK}" in capsys.readouterr().err

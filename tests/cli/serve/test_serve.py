@@ -98,13 +98,16 @@ def test_serve_prints_an_overview_and_drains_on_exit(tmp_path, application):
         ["iqn.2026-11.lab.example:x", "0:", "a,", "1", "GiB,", "volatile", "none", "-"],
         ["Portals:", "127.0.0.1:45123"],
     ]
-    assert "-T iqn.2026-11.lab.example:x -p 127.0.0.1:45123 --login" in result.stdout
+    assert "No initiator can connect" in result.stdout
+    assert "iscsiadm" not in result.stdout
     assert f"pyiscsi-target status {tmp_path}/" in result.stdout
     assert application.calls == ["run", "drain"]
 
 
 def test_connection_commands_use_the_advertised_address(tmp_path):
-    result = serve(tmp_path, config=CONFIG.replace("web", 'advertise = ["192.0.2.10:3261"]\nweb'))
+    config = f'{CONFIG}initiators = ["*"]\n'
+    assert "-p 127.0.0.1:45123 --login" in serve(tmp_path, config=config).stdout
+    result = serve(tmp_path, config=config.replace("web", 'advertise = ["192.0.2.10:3261"]\nweb'))
     assert "-T iqn.2026-11.lab.example:x -p 192.0.2.10:3261 --login" in result.stdout
 
 
