@@ -31,7 +31,7 @@ async def test_only_named_nodes_are_counted(tmp_path, browser):
         async with open_page(browser, url) as page:
             # The entries come from the inventory, so wait until it has been loaded.
             await go_to(page, "Initiators")
-            await expect(page.get_by_role("table").first).to_contain_text("node1.lab")
+            await expect(page.get_by_role("table").first).to_contain_text("node2")
             await go_to(page, "Overview")
             await expect(page.locator(".host")).to_have_count(2)
             await expect(page.get_by_role("link", name="Initiators connected")).to_contain_text(
