@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import stat
 import string
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -18,7 +19,12 @@ from ...storage.text_file import IMAGE_SUFFIXES
 from ...util.durability import synced_file
 from ...util.errors import ErrorKind
 from ...util.files import remove, remove_if_empty, set_mode
-from ...util.permissions import give_to_owner, make_private_directory
+from ...util.permissions import (
+    belongs_to_another_user,
+    current_umask,
+    give_to_owner,
+    make_private_directory,
+)
 from ..load import ConfigError, config_error, load_config
 from ..model import DEFAULT_PORTALS
 from ..secret_uses import secret_uses
@@ -26,7 +32,7 @@ from ..tables.fields import WEB_PORT
 from ..values import MAX_WINDOWS_SECRET_BYTES
 from .edit import add_disk, set_web
 
-_MODE = 0o644  # secrets are in separate files
+_MODE = 0o644  # before the umask, which must apply because `on_problem` can hold a key
 _BACKUP_FOLDER = "backups"
 
 # 16 characters from these 64 provide the 96 bits that RFC 7143 requires, and Windows accepts no
@@ -144,15 +150,22 @@ def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> N
 
     Raises the same errors as `create_config`.
     """
+    mode = _MODE & ~current_umask()
+    # The server's user must be able to read a config that root's umask keeps from other users.
+    is_for_owner = not mode & stat.S_IROTH and belongs_to_another_user(path.parent)
     with ExitStack() as undo:
         for file, secret in secrets.items():
             # Validation needs a secret in every file, so a file whose secret is None temporarily
             # gets a random one.
-            with _new_secret(path, file, secret if secret is not None else random_secret()):
-                pass
+            content = secret if secret is not None else random_secret()
+            with _new_secret(path, file, content) as temporary:
+                if is_for_owner:
+                    give_to_owner(temporary, path.parent)
             undo.callback(_remove_secret, path, file)
         with _new_text(path, text) as temporary:
-            set_mode(temporary, _MODE)
+            set_mode(temporary, mode)
+            if is_for_owner:
+                give_to_owner(temporary, path.parent)
             try:
                 load_config(temporary, requires_secrets=True)
             except ConfigError as error:
