@@ -14,6 +14,7 @@ from ..util.permissions import is_on_share
 from ..windows.sddl import REPLACE, WRITE, service_sid
 from ..windows.service_command import InstalledService, State
 from .control import stop, stop_effects
+from .data_directory import plan_config_directory
 from .firewall import public_rule_name, rule_name, service_steps
 from .steps import Plan, Step
 from .system import System, accounts_with
@@ -40,7 +41,11 @@ def plan_service_install(
             " uninstall it, or choose another name with --name"
         )
     service = InstalledService(name, Path(sys.executable), file)
-    plan = Plan(system.grant_steps(name, config, file), warnings_about(system, service, config))
+    restriction = plan_config_directory(system, file, name) if installed is None else []
+    plan = Plan(
+        [*restriction, *system.grant_steps(name, config, file)],
+        warnings_about(system, service, config, will_restrict=bool(restriction)),
+    )
     plan.steps.append(register_step(system, service, config, exists=installed is not None))
     if firewall:
         plan.steps += service_steps(system, name, config)
@@ -96,13 +101,20 @@ def remove(system: System, name: str) -> None:
     system.delete_service(name)
 
 
-def warnings_about(system: System, service: InstalledService, config: Config) -> list[str]:
+def warnings_about(
+    system: System, service: InstalledService, config: Config, *, will_restrict: bool = False
+) -> list[str]:
     """Return what the installation cannot arrange but the administrator should know."""
     warnings, directory = system.grant_warnings(config, service.config), service.config.parent
     warnings += system.port_warnings(config)
-    if is_on_share(directory) or not service.config.exists():
+    if will_restrict or is_on_share(directory) or not service.config.exists():
         return warnings
-    if writers := accounts_with(system, WRITE, directory, service_sid(service.name)):
+    sid = service_sid(service.name)
+    if writers := accounts_with(system, WRITE, service.config, sid):
+        warnings.append(
+            f"{service.config} can be modified by {writers}, who can then access all disks"
+        )
+    if writers := accounts_with(system, WRITE, directory, sid):
         warnings.append(
             f"{directory} can be modified by {writers}; let only administrators and"
             f" {service.account} write to it"

@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import socket
+import stat
 import subprocess
 import time
 from dataclasses import replace
@@ -206,7 +207,12 @@ def test_service_of_a_pip_installation_serves_and_is_adopted(
         assert f'"{windows.command[1]}" -I -m pyiscsi_target' in run(*install, config, "--dry-run")
         assert os.listdir(lab) == [file.name]
 
-        run(*install, config)
+        lab.chmod(0o777)  # as below the root of a new drive
+        (lab / "notes.txt").touch()
+        assert "/inheritance:r" in run(*install, config, status=1)
+        (lab / "notes.txt").unlink()
+        assert "can be modified" not in run(*install, config)
+        assert not lab.stat().st_mode & stat.S_IWOTH
         assert "update service" in run(*install, config, "--firewall")
         other = windows.path(shutil.copy(file, lab / "other.toml"))
         assert "already exists" in run(*install, other, status=1)

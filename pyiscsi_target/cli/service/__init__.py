@@ -47,6 +47,9 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
     command again after you edit CONFIG to add a directory, or change a port or drain_timeout_s.
     It lists each new grant. The service can edit CONFIG too, so review them with --dry-run.
 
+    For a new service, a directory that holds only CONFIG is restricted to administrators and the
+    service. Any other directory is rejected if ordinary users can modify it.
+
     The service logs to a file next to CONFIG, with the extension .log.
 
     Exit status: 0 on success, 1 if the service cannot be installed, 2 if CONFIG is invalid.

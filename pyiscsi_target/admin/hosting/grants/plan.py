@@ -432,14 +432,10 @@ def _excluding(sid: str, access: Access, directory: Path, *, depth: int) -> Iter
 
 
 def warnings_about(config: Config, file: Path) -> Iterator[str]:
-    """Warn of directories that cannot be granted, and of who can change the config. Blocking."""
+    """Warn of directories that cannot be granted. Blocking."""
     if sys.platform != "win32":
         return
     yield from _out_of_reach(requirements.writable_directories(config, file.parent))
-    if not is_on_share(file) and (descriptor := descriptor_of(file)) is not None:
-        trusted = [security.current_user_sid(), *map(service_sid, services_of(file))]
-        if writers := descriptor.writers(WRITE, trusted):
-            yield f"{file} can be modified by {', '.join(writers)}, who can then access all disks"
 
 
 def _out_of_reach(directories: set[Path]) -> Iterator[str]:
