@@ -30,6 +30,7 @@ from ..util.os_errors import reason
 from ..util.permissions import give_to_owner, make_private_directory, open_lock_file
 from ..util.regular_file import open_regular
 from ..util.times import utc_datetime
+from ..windows.errors import is_denial
 from .checksums import checksum_file
 from .manifest import (
     DISKS,
@@ -205,7 +206,7 @@ def _why_denied(files: Iterable[Path]) -> str | None:
         try:
             open_regular(file).close()
         except OSError as error:
-            if isinstance(error, PermissionError):
+            if is_denial(error):
                 return f"{file}: {reason(error)}"
     return None
 
@@ -215,7 +216,7 @@ def may_exist(path: Path) -> bool:
     try:
         path.stat()
     except OSError as error:
-        return isinstance(error, PermissionError)
+        return is_denial(error)
     return True
 
 
@@ -382,6 +383,8 @@ def _remove_leftover(leftover: Path) -> None:
     try:
         remove_tree(leftover)
     except PermissionError as error:
+        if not is_denial(error):
+            raise
         failure = open_error(error, str(leftover))  # the error names only a file in the directory
         advice = "no backup needs this directory, so delete it as an administrator"
         raise StorageError(failure.fault, failure.diagnosis, advice=advice) from error

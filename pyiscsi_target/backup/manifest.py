@@ -19,6 +19,7 @@ from pydantic import BaseModel, Field, ValidationError
 from ..storage.formats import format_of
 from ..util.durability import replacing, synced_file
 from ..util.errors import ExpectedError
+from ..util.files import keeping_drive_errors
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner
 from ..util.regular_file import open_regular
@@ -247,6 +248,7 @@ def write_verification(backup: Path, verification: Verification) -> None:
         file.write(verification.model_dump_json(indent=1).encode())
 
 
+@keeping_drive_errors()
 def read_small(path: Path) -> bytes:
     """Read a regular file of limited size. Raises OSError."""
     with open_regular(path) as file:

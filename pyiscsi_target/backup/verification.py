@@ -14,6 +14,7 @@ from ..storage.base import StorageError
 from ..util.long_lists import join_abbreviated
 from ..util.os_errors import reason
 from ..util.progress import Progress, split_progress
+from ..windows.errors import is_denial
 from .chains import Chains
 from .destination import Backup, Image
 from .manifest import (
@@ -177,7 +178,7 @@ def changed_files(backup: Backup) -> Iterator[str]:
         try:
             content = read_small(backup.path / name)
         except OSError as error:
-            if not isinstance(error, PermissionError):
+            if not is_denial(error):
                 yield name
             continue
         if name in manifest.files:
@@ -191,7 +192,7 @@ def changed_files(backup: Backup) -> Iterator[str]:
         try:
             read_manifest(backup.path / name)
         except ManifestError as error:
-            if not isinstance(error.__cause__, PermissionError):
+            if not is_denial(error.__cause__):
                 yield name
 
 

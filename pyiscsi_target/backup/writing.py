@@ -19,7 +19,7 @@ from ..state.state_file import encode
 from ..state.store import StateReader
 from ..storage.base import StorageError, StorageFault
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
-from ..storage.file.errors import FAT_LIMIT, is_on_fat
+from ..storage.file.errors import FAT_LIMIT, exceeds_fat_limit
 from ..storage.file_names import why_unfit_for_backups
 from ..storage.formats import ImageFormat
 from ..storage.images.inspect import data_bytes_at_most
@@ -173,7 +173,9 @@ class Job:
             elif self.format == "raw" and not self.file_system.fits_raw(
                 disk.size_bytes, reserve_bytes
             ):
-                advice = FAT_LIMIT if is_on_fat(self.destination) else 'choose the format "vhdx"'
+                advice = 'choose the format "vhdx"'
+                if exceeds_fat_limit(self.destination, disk.size_bytes):
+                    advice = FAT_LIMIT
                 too_large[disk.name] = f"a raw image of {size} does not fit there; {advice}"
         return too_large
 

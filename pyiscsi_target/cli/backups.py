@@ -16,6 +16,7 @@ from ..config.values import format_size
 from ..privileges.channel import has_root_parent
 from ..util.errors import ExpectedError
 from ..util.long_lists import join_abbreviated
+from ..windows.errors import is_denial
 from .common.actions import dry_run_option, make, print_outcome
 from .common.config_file import default_config, optional_config, optional_config_argument
 from .common.group import Group
@@ -74,7 +75,7 @@ def _print_destination(destination: DestinationReport, *, is_named: bool) -> Non
     else:
         echo(f"{folder}: no backups")
     statuses = [backup["status"] for backup in destination["backups"]]
-    is_denied = isinstance(error, PermissionError) or "unreadable" in statuses
+    is_denied = is_denial(error) or "unreadable" in statuses
     if is_denied and has_root_parent() and not is_named:
         command = command_line("backups", "list", folder)
         echo(f"Root reads only a directory that you specify: sudo {command}")

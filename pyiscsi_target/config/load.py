@@ -20,6 +20,7 @@ from pydantic_core import ErrorDetails
 from ..storage import schemes
 from ..storage.text_file import MAX_TEXT_BYTES
 from ..util.errors import ErrorKind, ExpectedError
+from ..util.files import keeping_drive_errors
 from ..util.os_errors import reason
 from ..util.regular_file import open_regular
 from ..util.user_text import TextFileError, decode_text
@@ -265,7 +266,8 @@ def read_content(path: Path) -> bytes:
 def read_text(path: Path) -> str:
     """Return the text of a config file. Raises ConfigError."""
     try:
-        content = read_content(path)
+        with keeping_drive_errors():
+            content = read_content(path)
         if len(content) > MAX_CONFIG_BYTES:
             raise config_error(path, (), f"is larger than {format_size(MAX_CONFIG_BYTES)}")
         return decode_text(content)

@@ -29,6 +29,7 @@ from ..storage.file.file_system import renames_open_files
 from ..storage.file.locks import open_locked
 from ..storage.images.orphans import unlocked
 from ..storage.kept_layers import Child, children_in
+from ..windows.errors import is_denial
 
 FileId = tuple[int, int]
 
@@ -294,7 +295,11 @@ def _finds_parent(child: Child, parent: OpenFile, *, may_move: bool) -> bool:
             return False
         with unlocked(path) as found:
             return found.size_bytes == parent.size_bytes and child.accepts_parent(found)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except PermissionError as error:
+        if not is_denial(error):
+            raise
         return False
     except StorageError as error:
         if error.fault in (StorageFault.MEDIUM, StorageFault.GONE):

@@ -26,7 +26,7 @@ from itertools import count
 from pathlib import Path
 from typing import Self
 
-from ..util.durability import replacing
+from ..util.durability import replacing, sync_file
 from ..util.errors import ExpectedError
 from ..util.files import (
     LONG_RETRY_S,
@@ -303,7 +303,7 @@ def _write(file: Path, content: bytes) -> None:
     try:
         while rest:
             rest = rest[os.write(descriptor, rest) :]
-        os.fsync(descriptor)  # the service must also start after a power failure
+        sync_file(descriptor, whole=True)  # the service must also start after a power failure
     finally:
         os.close(descriptor)
 

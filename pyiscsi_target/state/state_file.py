@@ -20,6 +20,7 @@ from ..util.errors import ExpectedError
 from ..util.files import open_file, read_file
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner
+from ..windows.errors import errno_of
 
 Document = dict[str, Any]
 
@@ -59,7 +60,7 @@ def read_copy(path: Path) -> Copy:
     except FileNotFoundError:
         raise
     except OSError as error:
-        kind = DamagedState if error.errno in _MEDIUM_ERRORS else StateError
+        kind = DamagedState if errno_of(error) in _MEDIUM_ERRORS else StateError
         raise kind(f"{path}: {reason(error)}") from error
     return decode(raw, str(path))
 

@@ -8,7 +8,7 @@ initiators control the content afterwards.
 import struct
 from pathlib import Path
 
-from ..util.files import open_file
+from ..util.files import keeping_drive_errors, open_file
 
 BLOCK_SIZES = (512, 4096)
 
@@ -28,7 +28,7 @@ def partitioned_block_size(image: Path) -> int | None:
     """
     if not (image.is_file() or image.is_block_device()):
         return None
-    with open(image, "rb", opener=open_file) as file:
+    with keeping_drive_errors(), open(image, "rb", opener=open_file) as file:
 
         def read(offset_bytes: int, length_bytes: int) -> bytes:
             file.seek(offset_bytes)

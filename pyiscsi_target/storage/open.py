@@ -21,6 +21,7 @@ from ..util import shell
 from ..util.files import open_file
 from ..util.permissions import make_directories_for
 from ..util.rounding import round_up
+from ..windows.errors import errno_of
 from .base import BackingStore, Capabilities, ImageKind, IoRoute, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders, ParentPaths
 from .create import NewImage, create_image, require_possible
@@ -401,7 +402,7 @@ def _require_length(image: Path, size_bytes: int) -> None:
         try:
             set_length(fd, size_bytes)
         except OSError as error:
-            if error.errno not in (errno.EFBIG, errno.EINVAL):
+            if errno_of(error) not in (errno.EFBIG, errno.EINVAL):
                 raise
             advice = "use a .vhdx image, which grows as it is written"
             if is_on_fat(image):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..util import shell
-from ..util.files import open_file
+from ..util.files import keeping_drive_errors, open_file
 from .base import StorageError, StorageFault
 from .file.errors import open_error
 from .formats import ImageFormat
@@ -201,7 +201,7 @@ def _head_and_tail(path: Path) -> tuple[bytes, bytes]:
     if not (path.is_file() or path.is_block_device()):
         return b"", b""  # opening it will fail later, and reading a pipe would block
     try:
-        with open(path, "rb", opener=open_file) as file:
+        with keeping_drive_errors(), open(path, "rb", opener=open_file) as file:
             head = file.read(_HEAD_BYTES)
             length = file.seek(0, 2)
             file.seek(max(length - _TAIL_BYTES, 0))

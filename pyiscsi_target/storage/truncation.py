@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from struct import Struct, error
 
-from ..util.files import open_file
+from ..util.files import keeping_drive_errors, open_file
 from .block_sizes import BLOCK_SIZES, GPT, mbr_partitions, partitioned_block_size
 
 _HEAD_BYTES = 68 << 10  # covers everything that is read here, except the backup GPT
@@ -31,7 +31,7 @@ def why_incomplete(image: Path, block_bytes: int | None = None) -> str | None:
     """
     if not (image.is_file() or image.is_block_device()):
         return None
-    with open(image, "rb", opener=open_file) as file:
+    with keeping_drive_errors(), open(image, "rb", opener=open_file) as file:
         head = file.read(_HEAD_BYTES)
         size_bytes = file.seek(0, 2)
         copy_at = _backup_gpt_offset(head)

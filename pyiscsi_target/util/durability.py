@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from .files import discard, remove, replace
+from .files import discard, keeping_drive_errors, remove, replace
 
 try:
     import fcntl
@@ -28,7 +28,7 @@ def synced_file(
     path: Path, mode: Literal["wb", "xb"], opener: _Opener | None
 ) -> Iterator[BinaryIO]:
     """Open a file for writing, and sync it, but not its directory, if the block succeeds."""
-    with open(path, mode, opener=opener) as file:
+    with keeping_drive_errors(), open(path, mode, opener=opener) as file:
         yield file
         file.flush()
         sync_file(file.fileno(), whole=True)
@@ -59,7 +59,11 @@ def sync_file(fd: int, *, whole: bool = False) -> None:
     """Sync the file's data and the metadata needed to read it, or all metadata if `whole`."""
     if _sync_drive(fd):
         return
-    if hasattr(os, "fdatasync") and not whole:
+    if sys.platform == "win32":
+        from ..windows.files import flush_file
+
+        flush_file(fd)
+    elif hasattr(os, "fdatasync") and not whole:
         os.fdatasync(fd)
     else:
         os.fsync(fd)

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Self
 
+from ..windows.errors import is_denial
 from .remedy import Remedy
 
 
@@ -84,7 +85,7 @@ def remedies_of(error: BaseException | None) -> Sequence[Remedy]:
 
 def kind_of(error: BaseException | None) -> ErrorKind:
     """Return an error's kind. If that is only FAILED or INVALID, prefer the kind of its cause."""
-    if isinstance(error, PermissionError):
+    if is_denial(error):
         return ErrorKind.PERMISSION_DENIED
     if not isinstance(error, ExpectedError):
         return ErrorKind.FAILED

@@ -19,6 +19,8 @@ from math import inf
 from pathlib import Path
 from typing import TypeVar
 
+from ..windows.errors import DRIVE_ERRORS, is_denial, windows_code
+
 if sys.platform == "win32":
     from ..windows import files as windows
 else:
@@ -68,9 +70,9 @@ def retry(call: Callable[[], T], timeout_s: float = RETRY_S, denied_s: float = i
         try:
             return call()
         except OSError as error:
-            if isinstance(error, FileInUse) or _code(error) in _IN_USE:
+            if isinstance(error, FileInUse) or windows_code(error) in _IN_USE:
                 in_use_s = time.monotonic()
-            elif _code(error) not in (_ACCESS_DENIED, _DIRECTORY_NOT_EMPTY):
+            elif windows_code(error) not in (_ACCESS_DENIED, _DIRECTORY_NOT_EMPTY):
                 raise
             end_s = min(started_s + timeout_s, in_use_s + denied_s)
             if time.monotonic() >= end_s or _is_on_event_loop():
@@ -79,8 +81,23 @@ def retry(call: Callable[[], T], timeout_s: float = RETRY_S, denied_s: float = i
         pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
 
-def _code(error: OSError) -> int | None:
-    return getattr(error, "winerror", None)
+@contextmanager
+def keeping_drive_errors() -> Iterator[None]:
+    """Give a failed read or write in the block its Windows error, if the drive has caused it.
+
+    File objects, `os.read` and `os.write` use the C runtime, and report only its errno, for which a
+    bad sector is "Permission denied". This also serves as a decorator.
+    """
+    if sys.platform == "win32":
+        windows.take_c_runtime_error()  # an older error must not be taken for the block's
+    try:
+        yield
+    except OSError as error:
+        if sys.platform == "win32" and error.errno and not windows_code(error):
+            code = windows.take_c_runtime_error()
+            if code in DRIVE_ERRORS:
+                raise windows.error_for(code, error.filename) from error
+        raise
 
 
 def _is_on_event_loop() -> bool:
@@ -105,7 +122,7 @@ def open_file(path: str | Path, flags: int, mode: int = 0o666) -> int:
         try:
             return retry(partial(windows.open_shared, path, flags), _OPEN_RETRY_S, _DENIED_RETRY_S)
         except OSError as error:
-            if _code(error) in _IN_USE:
+            if windows_code(error) in _IN_USE:
                 raise OpenedExclusively(path) from error
             raise
     return os.open(path, flags, mode)
@@ -116,6 +133,7 @@ def open_private(path: str | Path, flags: int) -> int:
     return open_file(path, flags, 0o600)
 
 
+@keeping_drive_errors()
 def read_file(path: Path) -> bytes:
     """Return the content of a file."""
     with open(path, "rb", opener=open_file) as file:
@@ -160,9 +178,9 @@ def set_mode(path: Path, mode: int) -> None:
     """
     try:
         path.chmod(mode)
-    except PermissionError:
+    except PermissionError as error:
         needed = os.R_OK | os.W_OK if mode & stat.S_IWUSR else os.R_OK
-        if not os.access(path, needed):
+        if not (is_denial(error) and os.access(path, needed)):
             raise
 
 
@@ -187,7 +205,9 @@ def replace(source: Path, target: Path, timeout_s: float = RETRY_S) -> None:
     links = _link_count(target)
     try:
         _change(attempt, source, target, timeout_s)
-    except (PermissionError, FileNotFoundError):
+    except (PermissionError, FileNotFoundError) as error:
+        if windows_code(error) in DRIVE_ERRORS:
+            raise
         if _link_count(target) >= links or not os.path.lexists(source):
             raise
         # Linux's SMB client has deleted the target without renaming the source. The target's name
@@ -262,12 +282,12 @@ def _change(attempt: Callable[[], object], source: Path, target: Path, timeout_s
     try:
         retry(attempt, timeout_s)
     except OSError as error:
-        if _code(error) in (_ACCESS_DENIED, *_IN_USE):
+        if windows_code(error) in (_ACCESS_DENIED, *_IN_USE):
             files = target.rglob("*") if target.is_dir() else (target,)
             for path in files:
                 if _is_open(path):
                     raise FileInUse(path) from error
-        if _code(error) in _IN_USE:
+        if windows_code(error) in _IN_USE:
             raise FileInUse(source) from error
         raise
 
@@ -277,7 +297,7 @@ def _despite_read_only(delete: Callable[[], object], paths: Iterable[Path]) -> N
     try:
         delete()
     except OSError as error:
-        if _code(error) != _ACCESS_DENIED:
+        if windows_code(error) != _ACCESS_DENIED:
             raise
         with ExitStack() as undo:
             for path in paths:
@@ -312,7 +332,7 @@ def locked_directory(directory: Path) -> Iterator[None]:
                 stack.callback(os.close, retry(create, inf, RETRY_S))
             except OSError as error:
                 # `retry` gives up on a held lock only on an event loop, where it must not wait.
-                if _code(error) in _IN_USE:
+                if windows_code(error) in _IN_USE:
                     raise FileInUse(directory / _LOCK_FILE) from error
         else:
             descriptor = os.open(directory, os.O_RDONLY)

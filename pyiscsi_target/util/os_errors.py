@@ -9,6 +9,7 @@ from pathlib import Path
 from shlex import quote
 
 from ..linux import access_remedies, debian_service
+from ..windows.errors import DRIVE_ERRORS, windows_code
 from .permissions import access_advice
 from .similar_names import SimilarNames
 
@@ -35,6 +36,8 @@ def reason(error: OSError) -> str:
     text = error.strerror or (os.strerror(error.errno) if error.errno else str(error))
     if error.errno == errno.EMFILE and sys.platform != "win32":
         return f"{text}; {_RAISE_LIMIT}"
+    if windows_code(error) in DRIVE_ERRORS:
+        return text
     if error.errno not in (errno.ENOENT, errno.EACCES, errno.EROFS) or not error.filename:
         return text
     file = Path(os.fsdecode(error.filename))
@@ -50,7 +53,7 @@ def reason(error: OSError) -> str:
             return text + advice
     if debian_service.is_current_user():
         return text + access_remedies.advice(file, error.errno)
-    is_denied = error.errno == errno.EACCES and getattr(error, "winerror", None) not in _IN_USE
+    is_denied = error.errno == errno.EACCES and windows_code(error) not in _IN_USE
     return text + (_other_owner(error.filename) if is_denied else "")
 
 

@@ -7,6 +7,7 @@ UTF-16. Error messages never quote the content, because it may be a secret.
 import json
 from pathlib import Path
 
+from .files import keeping_drive_errors
 from .regular_file import open_regular
 
 
@@ -32,7 +33,7 @@ def decode_text(content: bytes, *, errors: str = "strict") -> str:
 
 def read_text(path: Path, max_bytes: int, *, errors: str = "strict") -> str:
     """Read and decode a regular file. Raises OSError or TextFileError."""
-    with open_regular(path) as file:
+    with keeping_drive_errors(), open_regular(path) as file:
         content = file.read(max_bytes + 1)
     if len(content) > max_bytes:
         raise TextFileError(f"is larger than {max_bytes} bytes")

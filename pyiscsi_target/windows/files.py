@@ -13,14 +13,17 @@ from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
 from pathlib import Path
 from typing import Any
 
+from .errors import DRIVE_ERRORS, ERROR_FILE_SYSTEM_LIMITATION, ERROR_GEN_FAILURE
+
 assert sys.platform == "win32"  # for mypy
 
 _LOCKED_BYTE = 1 << 62
 _LOCKFILE_FAIL_IMMEDIATELY, _LOCKFILE_EXCLUSIVE_LOCK = 1, 2
 _NOT_SUPPORTED = frozenset({1, 50})  # ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED
-# ERROR_FILE_SYSTEM_LIMITATION (the file is too fragmented) and ERROR_USER_MAPPED_FILE
-_CANNOT_PUNCH = _NOT_SUPPORTED | {665, 1224}
-_IO_ERRORS = frozenset({23, 29, 1117})  # ERROR_CRC, ERROR_WRITE_FAULT, ERROR_IO_DEVICE
+_ERROR_USER_MAPPED_FILE = 1224
+_CANNOT_PUNCH = _NOT_SUPPORTED | {ERROR_FILE_SYSTEM_LIMITATION, _ERROR_USER_MAPPED_FILE}
+# A file system that cannot flush directories may report only a general failure.
+_DIRECTORY_FLUSH_ERRORS = DRIVE_ERRORS.keys() - {ERROR_GEN_FAILURE}
 _ERROR_SHARING_VIOLATION, _ERROR_HANDLE_EOF, _ERROR_MORE_DATA, _ERROR_IO_PENDING = 32, 38, 234, 997
 _GENERIC_READ, _GENERIC_WRITE, _FILE_ADD_FILE = 0x8000_0000, 0x4000_0000, 0x2
 _FILE_SHARE_NONE, _FILE_SHARE_READ_WRITE, _FILE_SHARE_ALL = 0, 3, 7
@@ -58,6 +61,7 @@ class _Overlapped(ctypes.Structure):
 
 
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
+_c_runtime = ctypes.CDLL("ucrtbase")
 
 
 def _function(name: str, result: type, *arguments: Any) -> Any:
@@ -92,8 +96,21 @@ _stored_size = _function("GetCompressedFileSizeW", DWORD, LPCWSTR, _COUNT)
 _get_information = _function("GetFileInformationByHandleEx", BOOL, HANDLE, DWORD, LPVOID, DWORD)
 
 
+def error_for(code: int, filename: str | None) -> OSError:
+    """Return the exception for a Windows error code."""
+    return OSError(None, ctypes.FormatError(code).strip().rstrip("."), filename, code)
+
+
 def _last_error() -> OSError:
     return ctypes.WinError(ctypes.get_last_error())
+
+
+def take_c_runtime_error() -> int:
+    """Return and clear the Windows error of this thread's last failed call to the C runtime."""
+    code = DWORD()
+    _c_runtime._get_doserrno(ctypes.byref(code))
+    _c_runtime._set_doserrno(0)
+    return code.value
 
 
 def _at(offset_bytes: int) -> _Overlapped:
@@ -124,8 +141,7 @@ def _open(path: str | Path, access: int, sharing: int, disposition: int, flags: 
         raise ValueError("embedded null character")
     handle: int = _create(name, access, sharing, None, disposition, flags, None)
     if handle == _INVALID_HANDLE_VALUE:
-        code = ctypes.get_last_error()
-        raise OSError(None, ctypes.FormatError(code).strip().rstrip("."), name, code)
+        raise error_for(ctypes.get_last_error(), name)
     return handle
 
 
@@ -174,6 +190,12 @@ def is_open(path: Path) -> bool:
     return False
 
 
+def flush_file(fd: int) -> None:
+    """Like `os.fsync`, which reports every failure as EBADF. Raises OSError."""
+    if not _flush(msvcrt.get_osfhandle(fd)):
+        raise _last_error()
+
+
 def flush_directory(path: Path) -> None:
     """Make a directory's entries durable, if its file system can. Raises OSError for I/O errors."""
     try:
@@ -184,7 +206,7 @@ def flush_directory(path: Path) -> None:
         return
     try:
         # No test can notice this flush without cutting the power of a real Windows.
-        if not _flush(handle) and ctypes.get_last_error() in _IO_ERRORS:
+        if not _flush(handle) and ctypes.get_last_error() in _DIRECTORY_FLUSH_ERRORS:
             raise _last_error()
     finally:
         _close(handle)

@@ -87,7 +87,7 @@ def test_filled_holes_on_ntfs_are_durable(tmp_path, monkeypatch):
 
 
 def test_names_are_durable_with_the_calls_of_windows(tmp_path, monkeypatch):
-    windows_files = SimpleNamespace(flush_directory=durability._sync_entries)
+    windows_files = SimpleNamespace(flush_directory=durability._sync_entries, flush_file=os.fsync)
     monkeypatch.setitem(sys.modules, "pyiscsi_target.windows.files", windows_files)
     monkeypatch.setattr(durability, "sys", SimpleNamespace(platform="win32"))
     with checking_syncs(tmp_path) as operation, operation("write"):

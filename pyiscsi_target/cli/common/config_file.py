@@ -38,6 +38,7 @@ from ...storage.text_file import IMAGE_SUFFIXES
 from ...util.errors import ExpectedError
 from ...util.files import open_file
 from ...util.os_errors import reason
+from ...windows.errors import is_denial
 from .output import HINT, notice
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ def _is_denied(config: Path) -> bool:
     try:
         os.close(open_file(config, os.O_RDONLY))
     except OSError as error:  # any other error is reported when the config is loaded
-        return isinstance(error, PermissionError)
+        return is_denial(error)
     return False
 
 

@@ -22,7 +22,7 @@ from ...storage.devices.identity import identity_of
 from ...storage.file.file_mark import file_mark
 from ...storage.formats import format_of
 from ...storage.schemes import image_path, resolve_path
-from ...util.files import open_file
+from ...util.files import keeping_drive_errors, open_file
 from .document import Detachment, IdentityRecord, ImageRecord, Records, load_records
 
 
@@ -152,7 +152,7 @@ def _is_same(stored: ImageRecord, now: ImageRecord) -> bool:
 def _size_of(image: Path) -> int | None:
     """Return the size of the file or device, or None if it cannot be read."""
     try:
-        with open(image, "rb", opener=open_file) as file:
+        with keeping_drive_errors(), open(image, "rb", opener=open_file) as file:
             return file.seek(0, os.SEEK_END)
     except OSError:
         return None

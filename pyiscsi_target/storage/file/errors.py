@@ -1,12 +1,15 @@
-"""Maps errno values to `StorageFault`."""
+"""Maps errno values to `StorageFault`. `windows.errors` first translates those of Windows."""
 
 import errno
+import os
+import shutil
 import sys
 from pathlib import Path
 
 from ...linux.mount_table import mount_at
 from ...util.files import OpenedExclusively
 from ...util.os_errors import reason
+from ...windows.errors import ERROR_FILE_SYSTEM_LIMITATION, errno_of, windows_code
 from ..base import FileTooLarge, StorageError, StorageFault
 from ..devices.refusals import why_refused
 
@@ -58,7 +61,8 @@ FAT_LIMIT = "FAT32 limits files to 4 GiB, so use another file system, such as ex
 _UNKNOWN_LIMIT = (
     "the file system limits the size of files, as FAT32 does to 4 GiB, so use another one"
 )
-_ERROR_FILE_TOO_LARGE = 223  # a Windows error, which Python reports as EINVAL
+_FRAGMENT_LIMIT = "the file has too many fragments for NTFS, so defragment it or move it elsewhere"
+_FAT_LIMIT_BYTES = 4 << 30
 
 
 def is_on_fat(path: Path) -> bool:
@@ -71,24 +75,42 @@ def is_on_fat(path: Path) -> bool:
     return mount is not None and mount.fs_type in ("vfat", "msdos")
 
 
-def _size_limit(error: OSError, name: str) -> str | None:
+def exceeds_fat_limit(path: Path, size_bytes: int) -> bool:
+    """Return whether a file of this size is impossible because its path is on FAT. Blocking."""
+    return size_bytes >= _FAT_LIMIT_BYTES and is_on_fat(path)
+
+
+def _size_limit(error: OSError, name: str, offset_bytes: int | None = None) -> str | None:
     """Describe the file system's limit on the size of a file, if that has caused the error."""
-    if error.errno == errno.EFBIG or getattr(error, "winerror", None) == _ERROR_FILE_TOO_LARGE:
-        return FAT_LIMIT if is_on_fat(Path(name)) else _UNKNOWN_LIMIT
+    if windows_code(error) == ERROR_FILE_SYSTEM_LIMITATION:
+        return _FRAGMENT_LIMIT
+    path = Path(name)
+    if errno_of(error) == errno.EFBIG:
+        return FAT_LIMIT if is_on_fat(path) else _UNKNOWN_LIMIT
     # Windows reports FAT's limit with the same error as a full drive.
-    if sys.platform == "win32" and error.errno == errno.ENOSPC and is_on_fat(Path(name)):
-        return FAT_LIMIT
+    if sys.platform == "win32" and errno_of(error) == errno.ENOSPC and is_on_fat(path):
+        reachable_bytes = max(offset_bytes or 0, _size_on_full_drive(path))
+        return FAT_LIMIT if reachable_bytes >= _FAT_LIMIT_BYTES else None
     return None
+
+
+def _size_on_full_drive(path: Path) -> int:
+    """Return the size at which a file, which need not exist, fills its drive, or 0 if unknown."""
+    try:
+        size_bytes = path.stat().st_size if os.path.isfile(path) else 0
+        return size_bytes + shutil.disk_usage(path.parent).free
+    except OSError:
+        return 0
 
 
 def storage_error(
     error: OSError, action: str, name: str, offset_bytes: int | None = None
 ) -> StorageError:
     """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
-    fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
+    fault = FAULTS.get(errno_of(error), StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
     message = f"{action}{where}: {reason(error)}"
-    if limit := _size_limit(error, name):
+    if limit := _size_limit(error, name, offset_bytes):
         message = f"{message.removesuffix('.')}; {limit}"
         return FileTooLarge(StorageFault.OUT_OF_SPACE, message, offset_bytes, subject=name)
     failure = StorageError(fault, message, offset_bytes, subject=name)
@@ -101,7 +123,7 @@ def open_error(error: OSError, name: str) -> StorageError:
     """Return the `StorageError` for an image that could not be opened or created."""
     if isinstance(error, OpenedExclusively):
         return StorageError(StorageFault.BUSY, _OPENED_EXCLUSIVELY, subject=name)
-    fault = OPEN_FAULTS.get(error.errno or 0, StorageFault.INVALID)
+    fault = OPEN_FAULTS.get(errno_of(error), StorageFault.INVALID)
     if limit := _size_limit(error, name):
         return FileTooLarge(fault, f"{reason(error).removesuffix('.')}; {limit}", subject=name)
     return StorageError(fault, why_refused(error) or reason(error), subject=name)

@@ -17,6 +17,7 @@ import struct
 import sys
 import time
 
+from ...windows.errors import errno_of
 from ..base import StorageError, StorageFault
 
 try:
@@ -47,7 +48,7 @@ def lock_image(fd: int, name: str, *, shared: bool) -> None:
                 name,
             )
     except OSError as error:
-        if error.errno not in _CONFLICT:
+        if errno_of(error) not in _CONFLICT:
             raise
         raise _in_use(name) from error
 
@@ -78,7 +79,7 @@ def try_lock(fd: int, *, shared: bool) -> bool:
         if not (_lock_file(fd, shared) or _lock_byte(fd, shared)):
             raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
     except OSError as error:
-        if error.errno not in _CONFLICT:
+        if errno_of(error) not in _CONFLICT:
             raise
         return False
     return True
@@ -105,7 +106,7 @@ def try_lock_byte(fd: int, offset: int, *, shared: bool) -> bool:
 
             lock_byte(fd, shared, offset)
     except OSError as error:
-        if error.errno not in _CONFLICT:
+        if errno_of(error) not in _CONFLICT:
             raise
         return False
     return True

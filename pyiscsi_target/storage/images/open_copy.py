@@ -138,6 +138,7 @@ def _reserve(
     return True
 
 
+@files.keeping_drive_errors()
 def _copy_data(
     source: OpenFile,
     fd: int,

@@ -309,7 +309,7 @@ def _writable(child: Path, mark: Path | None) -> Iterator[None]:
                         mode, time_ns = earlier_mode, earlier_ns
             file.seek(0)
             file.truncate(file.write(json.dumps([child.name, mode, time_ns]).encode()))
-            os.fsync(file.fileno())
+            sync_file(file.fileno(), whole=True)
     files.set_mode(child, stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
     try:
         yield

@@ -1,6 +1,8 @@
 import errno
 import os
+import shutil
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -70,9 +72,26 @@ def test_size_limit_is_told_from_a_full_drive(monkeypatch, fs_type, is_fat):
     assert "4 GiB" not in str(storage_error(full, "write", "/a/disk"))
 
 
-def test_full_drive_on_windows_may_be_the_limit_of_fat(monkeypatch):
+@pytest.mark.parametrize(
+    ("size_mib", "free_mib", "wanted_mib", "is_limit"),
+    [(1, 0, 1, False), (1, 1024, 3072, False), (1, 1024, 4096, True), (2, 4094, 2, True)],
+)
+def test_full_drive_on_windows_is_told_from_the_limit_of_fat(
+    monkeypatch, tmp_path, size_mib, free_mib, wanted_mib, is_limit
+):
     monkeypatch.setattr(errors, "sys", SimpleNamespace(platform="win32"))
     monkeypatch.setattr(errors, "is_on_fat", lambda path: path.name == "fat")
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=free_mib << 20))
+    with open(tmp_path / "fat", "wb") as file:
+        file.truncate(size_mib << 20)
     full = OSError(errno.ENOSPC, "There is not enough space on the disk")
-    assert FAT_LIMIT in str(storage_error(full, "write", "fat"))
-    assert FAT_LIMIT not in str(storage_error(full, "write", "ntfs"))
+    error = storage_error(full, "resize", str(tmp_path / "fat"), wanted_mib << 20)
+    assert error.fault is StorageFault.OUT_OF_SPACE
+    assert (FAT_LIMIT in str(error)) == isinstance(error, FileTooLarge) == is_limit
+    assert FAT_LIMIT not in str(storage_error(full, "resize", "ntfs", wanted_mib << 20))
+
+
+@pytest.mark.parametrize(("size_bytes", "is_limit"), [((4 << 30) - 1, False), (4 << 30, True)])
+def test_only_an_image_of_4_gib_exceeds_the_limit_of_fat(monkeypatch, size_bytes, is_limit):
+    monkeypatch.setattr(errors, "is_on_fat", lambda path: True)
+    assert errors.exceeds_fat_limit(Path("fat"), size_bytes) == is_limit

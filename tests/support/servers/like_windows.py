@@ -322,6 +322,8 @@ def _windows() -> ModuleType:
         "open_shared": _open_shared,
         "create_exclusive": _create_exclusive,
         "is_open": lambda path: bool(_open_flags(path)),
+        "take_c_runtime_error": lambda: 0,
+        "flush_file": os.fsync,
         "flush_directory": lambda path: None,
         "OverlappedFile": _OverlappedFile,
         "UncachedFile": _OverlappedFile,

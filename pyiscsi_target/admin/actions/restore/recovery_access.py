@@ -18,6 +18,7 @@ from ....storage.base import StorageError
 from ....storage.images.orphans import parents_of
 from ....util.errors import ErrorKind, ExpectedError
 from ....util.os_errors import VOLUME, reason
+from ....windows.errors import is_denial
 from ..configs import listed
 
 
@@ -43,13 +44,13 @@ def _unlistable(directories: Iterable[Path]) -> Iterator[Path]:
     for directory in directories:
         try:
             os.listdir(directory)
-        except PermissionError as error:
+        except OSError as error:
+            if not is_denial(error):
+                continue
             if not _is_denied(directory, os.R_OK) or directory.stat().st_uid == 0:
                 message = f"{directory}: {reason(error)}"
                 raise ExpectedError(message).of_kind(ErrorKind.PERMISSION_DENIED) from error
             yield directory
-        except OSError:
-            continue
 
 
 def denied_files(image: Path, *, writes: bool) -> Iterator[Path]:

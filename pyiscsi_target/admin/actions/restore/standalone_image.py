@@ -14,7 +14,7 @@ from ....config.pipe import base_dir_of
 from ....config.values import format_size
 from ....storage.base import ImageKind
 from ....storage.create import NewImage, require_possible
-from ....storage.file.errors import FAT_LIMIT, is_on_fat
+from ....storage.file.errors import FAT_LIMIT, exceeds_fat_limit
 from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.space import SpacePlan
@@ -35,7 +35,7 @@ def require_room(
     reserve_bytes = space.reserves.get(drive.device, 0)
     if disk.image_format is ImageFormat.RAW and not drive.fits_raw(size_bytes, reserve_bytes):
         advice = 'in the config, give the disk a .vhdx path and format = "vhdx"'
-        if is_on_fat(file):
+        if exceeds_fat_limit(file, size_bytes):
             advice = FAT_LIMIT
         size = format_size(size_bytes)
         raise ExpectedError(f"{file}: a raw image of {size} does not fit there; {advice}")

@@ -22,6 +22,7 @@ from ....util import shell
 from ....util.os_errors import VOLUME
 from ....util.tasks import periodically
 from ....util.threads import run_in_thread
+from ....windows.errors import is_denial
 from ...control import Json
 from ...control.dispatcher import Handler
 from ...control.requests import Request
@@ -115,7 +116,7 @@ def _why_denied(folder: Path) -> str | None:
     try:
         newest = directories_in(folder)[:1]
     except StorageError as error:
-        return str(error) if isinstance(error.__cause__, PermissionError) else None
+        return str(error) if is_denial(error.__cause__) else None
     return next((Backup.load(path).why_denied() for path in newest), None)
 
 

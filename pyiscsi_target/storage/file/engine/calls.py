@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from io import FileIO
 
+from ....util.files import keeping_drive_errors
 from ...base import Buffer
 from ..file_system import linux_version
 from .aio import DSYNC
@@ -140,13 +141,13 @@ class SeekingCalls(PositionedCalls):
         self._position = threading.Lock()
 
     def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
-        with self._position:
+        with self._position, keeping_drive_errors():
             os.lseek(fd, offset_bytes, os.SEEK_SET)
             with FileIO(fd, closefd=False) as file:
                 return file.readinto(into)
 
     def write(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
-        with self._position:
+        with self._position, keeping_drive_errors():
             os.lseek(fd, offset_bytes, os.SEEK_SET)
             return os.write(fd, data[0]) if data else 0
 

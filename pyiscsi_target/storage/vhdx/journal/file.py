@@ -46,7 +46,10 @@ class JournalFile:
         """Return the content, or None if there is no journal. Raises StorageError."""
         try:
             self._require_trusted(self._path.lstat())
-            with open(files.open_file(self._path, _READ_FLAGS), "rb") as file:
+            with (
+                files.keeping_drive_errors(),
+                open(files.open_file(self._path, _READ_FLAGS), "rb") as file,
+            ):
                 self._status = os.fstat(file.fileno())
                 self._require_trusted(self._status)
                 return file.read(JOURNAL_BYTES)
