@@ -216,11 +216,11 @@ def test_commands_and_alerts_work_in_a_profile(tmp_path):
             f"disk attach {lab}/new/more.vhdx --size 4MiB --create",
             "disk add third 4MiB",
             "disk snapshot start",
-            "disk restore start data",
+            "disk restore start data --alone",
             "disk clone data copy",
             f"schedule add nightly {lab}/backups",
             "schedule run nightly",
-            f"backups restore {lab}/backups data",
+            f"backups restore {lab}/backups data --alone",
             "target secret",
             "check",
         ):
