@@ -122,6 +122,7 @@ class Application:
         self._disks = ServedDisks(base_dir, original_with)
         self._units = self._disks.units
         self.running = RunningConfig(config, self._units)
+        self._disks.validator_ports = self.running.validations.ports
         self._portals = Portals()
         self._ownership = DiskOwnership(
             self.running,

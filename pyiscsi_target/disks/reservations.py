@@ -10,7 +10,7 @@ clears the condition.
 
 import hashlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from ..scsi.reservations import (
     ReservationsNotSaved,
     ReservationType,
     State,
+    purge,
 )
 from ..state.store import DamagedState, Document, StateError, StateReader, StateStore
 from ..storage.file.workers import Workers
@@ -119,6 +120,25 @@ class StoredReservations(KnownReservations):
 def encode_record(state: State) -> Document | None:
     """Return the reservations in the form that a snapshot stores, or None if they are lost."""
     return None if state.lost else _encode(state)
+
+
+def without_validator(state: State, validator_ports: Container[str]) -> State:
+    """Return the state that remains when the validator has unregistered.
+
+    Snapshots and backups store this, because a restored reservation of the validator would lock out
+    the real nodes. The validator borrows their names, so only its ports identify it.
+    """
+    for port in {port for port, _ in state.registrations if port in validator_ports}:
+        state = purge(state, port).state
+    return state
+
+
+def document_without_validator(document: Document, validator_ports: Container[str]) -> Document:
+    """Like `without_validator`, for a disk's document. An invalid one is returned unchanged."""
+    state = decode_record(document)
+    if state is None:
+        return document
+    return {**document, **_encode(without_validator(state, validator_ports))}
 
 
 def decode_record(record: Any) -> State | None:

@@ -73,6 +73,7 @@ class ServedDisks:
         self.units: dict[str, LogicalUnit] = {}
         self.removed: list[ServedDisk] = []  # no longer served, but not closed yet
         self.hosts = HostRecord()
+        self.validator_ports: Collection[str] = ()  # see `Validations.ports`
         self.locks = OperationLocks()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._is_probe_deferred = False  # a probe is due when the current batch ends

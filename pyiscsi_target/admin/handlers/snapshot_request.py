@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from ...disks.in_parallel import for_each
-from ...disks.reservations import encode_record
+from ...disks.reservations import encode_record, without_validator
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...storage.base import StorageError
@@ -77,6 +77,8 @@ class SnapshotDisks(Protocol):
 
     is_served: bool
     """Whether initiators may be waiting while the disks are paused."""
+    validator_ports: Collection[str]
+    """The initiator ports whose registrations a snapshot omits."""
 
     async def reserves(self) -> Reserves:
         """Return the space that must stay free for initiators."""
@@ -194,7 +196,7 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
     changed = _changed_disks()
     errors: dict[str, StorageError] = {}
     async with disks.paused(images, TAKE, name) as children:
-        labels = {disk: _new_label(disks.unit(disk), request) for disk in images}
+        labels = {disk: _new_label(disks, disk, request) for disk in images}
 
         async def take_one(disk: str) -> None:
             if errors:
@@ -230,9 +232,11 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
             raise DiskError(disk, f"{error}{_already_changed(not_undone)}") from error
 
 
-def _new_label(unit: LogicalUnit | None, request: SnapshotRequest) -> Label:
+def _new_label(disks: SnapshotDisks, disk: str, request: SnapshotRequest) -> Label:
     """Return the label for a snapshot of a paused disk."""
-    record = None if unit is None else encode_record(unit.reservations)
+    record = None
+    if (unit := disks.unit(disk)) is not None:
+        record = encode_record(without_validator(unit.reservations, disks.validator_ports))
     return Label(request.description, request.job, reservations=record)
 
 

@@ -160,6 +160,7 @@ class _ServedImages:
         self._resumes_hosts = resumes_hosts
         self._ping: Ping | None = None  # only for a restore that makes hosts stale
         self.is_served = others is None
+        self.validator_ports = disks.validator_ports
         self._disks = disks
         self._others = others or {}
         # The disks whose content has been replaced, including those that failed to reopen.

@@ -88,6 +88,7 @@ class _Files:
     """Implements `SnapshotDisks` for image files that are not being served. All methods block."""
 
     is_served = False
+    validator_ports: Collection[str] = ()
 
     def __init__(
         self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders
