@@ -259,6 +259,15 @@ def test_differencing_disk_has_the_size_of_its_parent(powershell, tmp_path):
 
 
 @pytest.mark.exhaustive
+def test_new_disk_becomes_read_only_when_it_gets_a_child(powershell, config):
+    powershell.run("New-IscsiVirtualDisk -Path T:/master.vhdx -Size 8MB")
+    response = powershell.attempt("New-IscsiVirtualDisk -ParentPath T:/master.vhdx T:/derived.vhdx")
+    assert [disk["DiskType"] for disk in response.output] == ["Differencing"], response.text
+    assert "read-only" in response.warnings[0]
+    assert load_config(config).disks["master"].read_only
+
+
+@pytest.mark.exhaustive
 def test_ram_disk_is_found_by_its_path(powershell, config):
     cli(config, "target", "add", "memory", "--allow", "192.0.2.7")
     powershell.run(

@@ -20,7 +20,7 @@ function New-IscsiVirtualDisk {
         [Parameter(ParameterSetName = 'Fixed', Mandatory, Position = 1, ValueFromPipelineByPropertyName)]
         [Parameter(ParameterSetName = 'Differencing', Position = 1, ValueFromPipelineByPropertyName)]
         [Alias('Size')] [uint64] $SizeBytes,
-        # Creates a differencing disk with this parent.
+        # Creates a differencing disk with this parent. A parent that is a writable disk must not be mapped, and becomes read-only.
         [Parameter(ParameterSetName = 'Differencing', Mandatory, ValueFromPipelineByPropertyName)] [string] $ParentPath,
         # Allocates all of the disk's space.
         [Parameter(ParameterSetName = 'Fixed', Mandatory)] [Alias('Fixed')] [switch] $UseFixed,
