@@ -80,6 +80,10 @@ class Config(Section):
         """The backup jobs and the snapshot jobs, by name."""
         return {**self.snapshot_jobs, **self.backup_jobs}
 
+    def targets_of(self, disk: str) -> list[str]:
+        """Return the targets that have a disk in their own LUN map."""
+        return [name for name, target in self.targets.items() if disk in target.luns.values()]
+
     def disks_of_job(self, job: SnapshotJobConfig) -> tuple[str, ...]:
         """Return the disks that a job covers. After a manual edit, some may be unknown."""
         if job.target is None or job.target not in self.targets:

@@ -22,7 +22,7 @@ from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, FILE, KINDS, Kind, kind_of
 from .identity.detached import detachment_of
-from .identity.document import IdentityRecord
+from .identity.document import Detachment, IdentityRecord
 from .identity.records import DiskRecords
 from .lost_files import LostFile, OpenFiles
 
@@ -160,6 +160,7 @@ class Backend(ABC):
             else:  # do not examine the image of an unavailable disk: its file system may hang
                 record = self.records.of(self.name) or IdentityRecord()
                 detached = detachment_of(None, self.config, record.detached)
+            detached |= Detachment(targets=self.full_config.targets_of(self.name))
             self.records.change(self.name, IdentityRecord(detached=detached))
 
     def forget_record(self) -> None:  # noqa: B027

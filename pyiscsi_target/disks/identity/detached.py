@@ -40,6 +40,8 @@ class DetachedImage:
     is_created: bool
     is_modified: bool
     """Whether the image has been modified since it was detached."""
+    targets: tuple[str, ...]
+    """The targets that mapped the disk when it was detached."""
 
 
 def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | None) -> Detachment:
@@ -163,6 +165,7 @@ def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
             detached.time_s,
             is_created=record.created is True and image.state in (None, state_mark),
             is_modified=detached.modified_ns != _modified_ns(path),
+            targets=tuple(detached.targets),
         )
 
 

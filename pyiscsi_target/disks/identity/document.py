@@ -70,6 +70,7 @@ class Detachment(_Stored):
     discard_on_exit: bool = False
     settings: dict[str, Any] = {}  # the config keys that determined the disk's identity and layout
     other_settings: dict[str, Any] = {}  # the disk's other config keys
+    targets: list[str] = []  # those that mapped the disk
     parents: list[str] = []  # the paths of the image's parents
     directory: str | None = None  # the file mark of the image's directory, if it has parents
 

@@ -9,7 +9,7 @@ the config override the stored values.
 
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -27,7 +27,7 @@ from ...state.store import StateError, StateStore, is_in_use
 from ...storage.schemes import NO_DISC
 from ...util.threads import run_in_thread
 from .detached import detachment_of, is_same_file
-from .document import DOCUMENT, IdentityRecord, changing_records, parse_record
+from .document import DOCUMENT, Detachment, IdentityRecord, changing_records, parse_record
 from .images import assign_images, cache_off_for_image, describe_image, mark_image
 
 _DRIVE_PRODUCT = "Virtual DVD"
@@ -78,10 +78,11 @@ def _require_unique_wwns(
             )
 
 
-def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
+def record_image(name: str, disk: DiskConfig, directory: Path, targets: Sequence[str] = ()) -> None:
     """Record a disk's image as detached, before the disk is removed from the config.
 
-    Does nothing if a server is running, because the server records this itself. Raises StateError.
+    `targets` are those that map the disk. Does nothing if a server is running, because the server
+    records this itself. Raises StateError.
     """
     if disk.cdrom or not directory.is_dir() or is_in_use(directory):
         return
@@ -92,6 +93,7 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
         if disk.is_backed_up:
             file = Path(image.path) if image.file and image.path else None
             detached = detachment_of(file, disk, records[name].detached)
+            detached |= Detachment(targets=[*targets])
             records[name] |= IdentityRecord(detached=detached)
         if recorded.device and recorded.path == image.path:
             return  # the path may lead to another device by now

@@ -31,6 +31,10 @@ class DetachedImageInfo(TypedDict):
     """The name of the disk."""
     path: str
     allocated_bytes: int
+    """The space that the image and its snapshots use."""
+    snapshots: int
+    target: str | None
+    """The target that the disk was detached from; null unless there was exactly one."""
     detached: str | None
     """When the disk was detached; null if the time was not recorded."""
     why_kept: str | None
@@ -67,27 +71,31 @@ class DetachedImages:
     def report(self) -> list[DetachedImageInfo]:
         """Describe the images, sorted by name."""
         found: list[DetachedImageInfo] = []
-        for name, image in sorted(self.by_name.items()):
+        for _, image in sorted(self.by_name.items()):
             with suppress(OSError):  # the image may just have been deleted
-                why = self.why_kept(image)
-                found.append(
-                    {
-                        "name": name,
-                        "path": str(image.path),
-                        "allocated_bytes": space_used(image.path, image.path.stat()),
-                        "detached": iso_time(image.detached_s) if image.detached_s else None,
-                        "why_kept": why or _why_locked(image.path),
-                        "deletable_with_snapshots": bool(why) and self._has_only_snapshots(image),
-                    }
-                )
+                found.append(self._describe(image))
         return found
 
-    def _has_only_snapshots(self, image: DetachedImage) -> bool:
+    def _describe(self, image: DetachedImage) -> DetachedImageInfo:
+        path, snapshots = image.path, []
         with suppress(StorageError):
-            if self._neighbors.named_like_snapshots(image.path):
-                snapshots = [snapshot.path for snapshot in list_snapshots(image.path)]
-                return not self.why_kept(image, snapshots)
-        return False
+            snapshots = list_snapshots(path, entries=self._neighbors.named_like_snapshots(path))
+        snapshot_bytes = sum(snapshot.file_bytes for snapshot in snapshots)
+        # Deleting the snapshots too is no remedy if something else keeps the image.
+        obstacle = self.why_kept(image, [snapshot.path for snapshot in snapshots])
+        why = obstacle
+        if snapshots and obstacle is None:
+            why = self.why_kept(image)
+        return {
+            "name": image.name,
+            "path": str(path),
+            "allocated_bytes": space_used(path, path.stat()) + snapshot_bytes,
+            "snapshots": len(snapshots),
+            "target": image.targets[0] if len(image.targets) == 1 else None,
+            "detached": iso_time(image.detached_s) if image.detached_s else None,
+            "why_kept": why or _why_locked(path),
+            "deletable_with_snapshots": bool(snapshots) and obstacle is None,
+        }
 
     def why_kept(self, image: DetachedImage, snapshots: Sequence[Path] = ()) -> str | None:
         """Return why the image must not be deleted even if it is not locked, or None.

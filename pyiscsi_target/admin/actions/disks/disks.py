@@ -175,7 +175,7 @@ class Detach(Action):
             context = replace(context, ignored_reservations=() if self.force else ignored)
             explain_removal(name, disk, context)
             if not context.dry_run:
-                record_image(name, disk, edit.config.server.state_dir)
+                record_image(name, disk, edit.config.server.state_dir, edit.config.targets_of(name))
             remove_disk(edit.document, name)
             result = f'Detached disk "{name}" ({disk.path}).'
             outcome = apply_edit(context, edit, result, force=self.force)
