@@ -21,6 +21,7 @@ from ..util import shell
 from ..util.files import open_file
 from ..util.permissions import make_directories_for
 from ..util.rounding import round_up
+from ..util.sizes import format_size
 from ..windows.errors import errno_of
 from .base import BackingStore, Capabilities, ImageKind, IoRoute, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders, ParentPaths
@@ -359,7 +360,7 @@ def _create(image: Path, request: DiskRequest) -> None:
     _require_whole_blocks(name, request.size_bytes, request)
     require_creatable(image, request.base)
     if request.kind is ImageKind.FIXED:
-        advice = "free some space, or remove kind to let the file grow when needed"
+        advice = "free some space, or make the disk dynamic, so that its file grows when needed"
         SpacePlan(image, "a fixed image", advice=advice).require(request.size_bytes, is_data=False)
     image_format = _format(image, request)
     # Only a VHDX records its sector size. A raw image works with any sector size, and a VHD always
@@ -407,9 +408,8 @@ def _require_length(image: Path, size_bytes: int) -> None:
             advice = "use a .vhdx image, which grows as it is written"
             if is_on_fat(image):
                 advice = FAT_LIMIT
-            message = (
-                f"{image}: its file system does not support files of {size_bytes} bytes; {advice}"
-            )
+            size = format_size(size_bytes)
+            message = f"{image}: its file system does not support files of {size}; {advice}"
             raise StorageError(StorageFault.INVALID, message) from error
 
 

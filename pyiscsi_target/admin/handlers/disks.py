@@ -21,6 +21,7 @@ from ...state.store import StateError
 from ...storage.base import StorageError
 from ...storage.images.orphans import Images
 from ...util.errors import ErrorKind
+from ...util.sizes import format_size
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import (
@@ -197,7 +198,7 @@ class DiskRequests:
             )
         if size_bytes > MAX_SIZE_BYTES:
             raise ControlError(
-                f'disk "{unit.name}": the size must be at most {MAX_SIZE_BYTES} bytes'
+                f'disk "{unit.name}": the size must be at most {format_size(MAX_SIZE_BYTES)}'
             )
         if unit.read_only and unit.store.is_ready:
             raise ControlError(f'disk "{unit.name}" is read-only')

@@ -16,6 +16,7 @@ from typing import ClassVar, NamedTuple, Self
 from urllib.parse import unquote, urlsplit
 
 from ...util.rounding import div_round_up
+from ...util.sizes import format_size
 from ..blocks.chain import ParentPaths
 
 SECTOR = 512
@@ -231,11 +232,11 @@ def parse_footer(raw: bytes) -> Footer:
 
 def size_problem(size_bytes: int, maximum_bytes: int) -> str:
     """Return why a VHD cannot have this size, or an empty string if it can."""
-    if 0 < size_bytes <= maximum_bytes and not size_bytes % SECTOR:
-        return ""
-    return (
-        f"size {size_bytes} must be a positive multiple of {SECTOR} bytes, at most {maximum_bytes}"
-    )
+    if size_bytes > maximum_bytes:
+        return f"size {format_size(size_bytes)} must be at most {format_size(maximum_bytes)}"
+    if size_bytes <= 0 or size_bytes % SECTOR:
+        return f"size {size_bytes} must be a positive multiple of {SECTOR} bytes"
+    return ""
 
 
 def _require_version(version: int, field_offset: int) -> None:

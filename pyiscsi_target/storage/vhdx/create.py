@@ -10,6 +10,7 @@ from uuid import UUID, uuid4
 
 from ... import __version__
 from ...util.rounding import round_up
+from ...util.sizes import format_size
 from ..base import ImageKind, StorageError, StorageFault
 from ..blocks.chain import ParentPaths
 from ..blocks.image_file import ImageFile
@@ -147,7 +148,7 @@ class NewDisk:
             if sector not in SECTOR_SIZES:
                 return f"the sector size {sector} is neither 512 nor 4096"
         if not 0 < self.disk_bytes <= DISK_BYTES_MAX:
-            return f"the size {self.disk_bytes} must be greater than 0 and at most 64 TiB"
+            return f"the size {format_size(self.disk_bytes)} must be above 0 and at most 64 TiB"
         if self.disk_bytes % self.logical_sector_bytes:
             return f"the size {self.disk_bytes} is not a multiple of the sector size"
         if (self.kind is ImageKind.DIFFERENCING) != (self.parent is not None):

@@ -8,6 +8,7 @@ use. A single log entry then changes the size, along with the BAT's location if 
 from dataclasses import replace
 
 from ...util.rounding import div_round_up, round_up
+from ...util.sizes import format_size
 from ..base import StorageError, StorageFault
 from ..blocks.buffers import all_zero
 from ..blocks.content import require_no_data
@@ -38,8 +39,11 @@ _BATCH_BLOCKS = 4096
 
 def require_size(name: str, size_bytes: int, sector_bytes: int) -> None:
     """Raise StorageError (INVALID) if the size is invalid for a VHDX disk."""
-    if not 0 < size_bytes <= DISK_BYTES_MAX or size_bytes % sector_bytes:
-        message = f"{name}: size {size_bytes} must be a multiple of {sector_bytes}, up to 64 TiB"
+    if size_bytes > DISK_BYTES_MAX:
+        message = f"{name}: the size must be at most 64 TiB, not {format_size(size_bytes)}"
+        raise StorageError(StorageFault.INVALID, message)
+    if size_bytes <= 0 or size_bytes % sector_bytes:
+        message = f"{name}: size {size_bytes} must be a positive multiple of {sector_bytes}"
         raise StorageError(StorageFault.INVALID, message)
 
 

@@ -133,8 +133,11 @@ class IdentityMatch:
             f" {copy.manifest.host})"
         )
 
-    def require_accepted(self, configured_seed: str | None) -> None:
-        """Raise ExpectedError if the copy may not overwrite the disk (see the module's table)."""
+    def require_accepted(self, configured_seed: str | None, as_copy: str = "--as-copy") -> None:
+        """Raise ExpectedError if the copy may not overwrite the disk (see the module's table).
+
+        `as_copy` is how the front end offers to restore a separate disk.
+        """
         why_foreign = self.why_foreign(configured_seed)
         if why_foreign is None or self._force:
             return
@@ -143,7 +146,7 @@ class IdentityMatch:
             raise ExpectedError(
                 f'{copy.backup.path}: its disk "{copy.disk}" has another WWN, and may be a blank'
                 " disk that was served while a drive was not mounted. To check it, restore it as a"
-                " separate disk, with --as-copy"
+                f" separate disk, with {as_copy}"
             )
         if self.is_of_earlier_disk:
             raise ExpectedError(

@@ -219,7 +219,7 @@ def _explain_unread(plan: RestorePlan) -> list[str]:
     if foreign := match.why_foreign(plan.seed):
         if match.may_be_of_later_disk:
             # The copy may be of a blank disk, so reject it instead of offering "Continue anyway".
-            match.require_accepted(plan.seed)
+            match.require_accepted(plan.seed, as_copy='"A copy, as a new disk"')
         if not disk.force:
             return [f"{foreign}. {LOST_STATE}. To keep both disks, go back and enter a new name"]
         disk.context.explain(foreign)

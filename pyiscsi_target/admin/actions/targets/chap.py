@@ -110,7 +110,8 @@ class SetChapSecret(Action):
         if self.old in ("replaced", "kept"):
             outcome = self._set_secret(context, config, target)
         elif self.secret is not None or self.user is not None:
-            raise UsageError("a new secret or user cannot be combined with --drop-old or --remove")
+            removal = context.wording(cli="--drop-old or --remove", web="removing secrets")
+            raise UsageError(f"a new secret or user cannot be combined with {removal}")
         elif self.old == "dropped":
             outcome = _drop_old(context, config, target)
         else:
@@ -127,7 +128,10 @@ class SetChapSecret(Action):
         chaps, key = config.targets[target].chap, ("targets", target, "chap")
         users, replaces = [chap.user for chap in chaps], self.old == "replaced"
         if replaces and len(chaps) > 1:
-            message = f"has {len(chaps)} secrets; use --keep-old to add one, or --drop-old first"
+            message = f"has {len(chaps)} secrets; " + context.wording(
+                cli="use --keep-old to add one, or --drop-old first",
+                web="add another, or first remove all but the newest",
+            )
             raise config_error(context.file, key, message)
         if not replaces and self.user in users:
             message = f'already has the user "{self.user}"; the new secret needs a different one'

@@ -125,12 +125,12 @@ async def test_map_suggests_lun_0_only_for_a_disk_that_has_taken_a_former_name(t
         await change(file, "disk", "unmap", "b")
         returned = await change(file, "disk", "map", "b", "--dry-run")
         assert returned["lun"] == 1
-        assert "--lun 0" not in str(returned["warnings"])
+        assert "again as LUN 0" not in str(returned["warnings"])
 
         await change(file, "disk", "detach", "b")
         await change(file, "disk", "add", "b", "1MiB", "--no-target")
         namesake = await change(file, "disk", "map", "b", "--dry-run")
-        assert "--lun 0" in namesake["warnings"][0]
+        assert "again as LUN 0" in namesake["warnings"][0]
 
 
 @pytest.mark.slow

@@ -393,7 +393,7 @@ async def test_remedy_for_an_unknown_beginning_adds_a_disk_and_changes_no_other(
     context = ActionContext(lab.config, from_web_ui=True, dry_run=True)
     overwrite = RestoreDisk(folder=str(blank), disk="a", alone=True)
     async with lab.running():
-        with pytest.raises(ExpectedError, match="separate disk"):  # not "Continue anyway"
+        with pytest.raises(ExpectedError, match="as a new disk"):  # not "Continue anyway"
             await asyncio.to_thread(overwrite.run, context)
         output = await lab.run("backups", "restore", lab.backups()[0], "a", "--alone", "--dry-run")
         assert f"{blank}, from" in output
