@@ -21,6 +21,7 @@ from ..admin.actions.restore.after_recovery import (
     found_backups,
     last_recovery,
 )
+from ..admin.actions.secret_files import secret_version
 from ..admin.actions.settings import SettingInfo, list_settings
 from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, running_config
 from ..admin.control.names import OperatingSystem, rescan_command
@@ -35,10 +36,14 @@ T = TypeVar("T")
 
 
 class InventoryReport(Inventory):
-    """The inventory. `rescan_commands` has the rescan command of each initiator `os`, if any."""
+    """The inventory. `rescan_commands` has the rescan command of each initiator `os`, if any.
+
+    `secret_versions` has, for each target with CHAP, a value that changes with its newest secret.
+    """
 
     rescan_commands: dict[str, str | None]
     recovery: LastRecovery | None
+    secret_versions: dict[str, str | None]
 
 
 class ImageList(TypedDict):
@@ -118,7 +123,17 @@ def _list_inventory(context: ActionContext, status: bytes) -> InventoryReport:
     config = running_config(context.file, _state_dir(context))
     inventory = read_inventory(config, context.file, json.loads(status))
     commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
-    return {**inventory, "rescan_commands": commands, "recovery": last_recovery(config)}
+    versions = {
+        name: secret_version(target.chap[-1].secret.path)
+        for name, target in config.targets.items()
+        if target.chap
+    }
+    return {
+        **inventory,
+        "rescan_commands": commands,
+        "recovery": last_recovery(config),
+        "secret_versions": versions,
+    }
 
 
 def _list_settings(context: ActionContext, *subject: str | None) -> SettingList:

@@ -37,11 +37,15 @@ _log = logging.getLogger(__name__)
 
 
 class SignInState(TypedDict):
-    """How this client can sign in."""
+    """How this client can sign in.
+
+    `role` is what its credentials permit: `anonymous`, `reader`, `admin` or `signed_in`.
+    """
 
     has_password: bool
     is_secure: bool
     is_signed_in: bool
+    role: str
     in_container: bool
 
 
@@ -163,6 +167,7 @@ def sign_in_routes(store: PasswordStore, context: ActionContext) -> APIRouter:
             "has_password": await _stored(store.has_password),
             "is_secure": is_secure(request.scope),
             "is_signed_in": request.auth is Role.SIGNED_IN,
+            "role": request.auth.name.lower(),
             "in_container": in_container(),
         }
 

@@ -84,3 +84,14 @@ def _is_mentioned(name: str, file: Path) -> bool:
                 if name.encode() in other.read_bytes():
                     return True
     return False
+
+
+def secret_version(file: Path) -> str | None:
+    """Return a value that changes with the secret in `file`, but reveals nothing about it.
+
+    Returns None if the file cannot be examined. Blocking.
+    """
+    try:
+        return str(file.stat().st_mtime_ns)
+    except OSError:
+        return None

@@ -18,6 +18,7 @@ from ...server.local_addresses import (
     specific_endpoints,
 )
 from ...server.running_config import RunningConfig
+from ...util.printable import one_line
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
 from ..control.command_line import command_line
@@ -26,6 +27,7 @@ from ..control.requests import ConnectRequest
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # each with its loopback address
 _UNKNOWN = "ADDRESS"
 _QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
+_MAX_OWN_SECRETS = 8  # more notes would bury the commands
 
 _DNS_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
 _PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
@@ -181,6 +183,7 @@ def _instructions(
     notes = []
     if chap:
         notes.append(f"SECRET is in {chap.secret.path}" + (f", for {rule}" if rule else ""))
+    notes += _own_secret_notes(target)
     if login.discovery:
         notes.append(f"For discovery, SECRET is in {login.discovery.secret.path}")
     if is_guess and outer_host:
@@ -216,6 +219,19 @@ def _instructions(
         _System("QEMU", qemu_title, [qemu]),
     ]
     return _Instructions(systems, notes)
+
+
+def _own_secret_notes(target: TargetConfig) -> list[str]:
+    """Return a note for each access rule whose initiators cannot use the target's secret."""
+    rules = [rule for rule in target.initiators if rule.chap]
+    notes = []
+    for rule in rules[:_MAX_OWN_SECRETS]:
+        chap = rule.chap[-1]
+        note = f'On {rule}, use its own CHAP user "{chap.user}" and secret, in {chap.secret.path}'
+        notes.append(one_line(note))
+    if len(rules) > _MAX_OWN_SECRETS:
+        notes.append("More initiators have their own secret; the config lists their files")
+    return notes
 
 
 def _other_addresses(suggested: Endpoint, portals: Sequence[Endpoint]) -> list[str]:

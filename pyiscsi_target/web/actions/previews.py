@@ -6,6 +6,7 @@ repeated request gets the result of the first one.
 """
 
 import asyncio
+import logging
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -44,8 +45,16 @@ class Preview:
 
     action: Action
     outcome: Outcome
-    warnings: tuple[str, ...]
+    notes: tuple[tuple[int, str], ...]
+    """The warnings and explanations, each with its `logging` level."""
     config_hash: str
+
+    @property
+    def needs_review(self) -> bool:
+        """Whether the action has a warning, affects a session or requires `force`."""
+        has_warning = any(level >= logging.WARNING for level, _ in self.notes)
+        affects_sessions = any(change["sessions"] for change in self.outcome.changes)
+        return has_warning or affects_sessions or bool(self.outcome.harmful)
 
 
 @dataclass(slots=True)
@@ -84,9 +93,9 @@ class Previews:
 
     async def _dry_run(self, action: Action) -> Preview:
         def run() -> Preview:
-            notes: list[str] = []
+            notes: list[tuple[int, str]] = []
             context = replace(
-                self.context, dry_run=True, inform=lambda level, text: notes.append(text)
+                self.context, dry_run=True, inform=lambda level, text: notes.append((level, text))
             )
             try:
                 config_hash = sha256(read_file(context.file)).hexdigest()

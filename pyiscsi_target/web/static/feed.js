@@ -14,6 +14,7 @@ function unreachable(cause) {
 }
 
 export let wasTokenRejected = false; // the server has rejected this tab's last token as invalid
+export let tokenRole = null; // what this tab's token permits, once `checkToken` knows it
 
 // Dispatches "change" when the credentials change, even in another tab.
 export const credentials = new EventTarget();
@@ -36,12 +37,19 @@ export function takeToken(fragment = "") {
 // `text`: the token, or a URL that ends with it.
 export function setToken(text) {
   sessionStorage.setItem(TOKEN, /[\w-]*$/.exec(text.trim())[0]);
+  tokenRole = null;
   wasTokenRejected = false;
   announce();
 }
 
-export function hasToken() {
-  return sessionStorage.getItem(TOKEN) !== null;
+// Ask the server about this tab's token. Other requests cannot tell, because they may succeed without one.
+export async function checkToken() {
+  const token = sessionStorage.getItem(TOKEN);
+  const headers = { Authorization: `Bearer ${token}` };
+  const state = token !== null && await fetch("api/sign-in", { headers }).then((response) => response.json()).catch(() => null);
+  if (token !== sessionStorage.getItem(TOKEN)) return;
+  tokenRole = state?.role ?? null;
+  if (tokenRole === "anonymous") forgetToken(token);
 }
 
 export function setSignIn(token) {
@@ -77,6 +85,7 @@ async function fetchAuthorized(path, options) {
 function forgetToken(token) {
   if (token !== sessionStorage.getItem(TOKEN)) return;
   sessionStorage.removeItem(TOKEN);
+  tokenRole = null;
   wasTokenRejected = true;
 }
 
@@ -109,7 +118,7 @@ async function reason(response) {
 }
 
 // Follow the status stream, and reconnect when it breaks. `onEvent(event, value)` receives its events,
-// and "lost" with the server's error message, if any. Returns when the credentials are rejected.
+// "opened", and "lost" with the server's error message, if any. Returns when the credentials are rejected.
 //
 // A hidden tab closes its stream, because all tabs of a browser share six connections per server.
 export async function follow(onEvent) {
@@ -125,6 +134,7 @@ export async function follow(onEvent) {
     try {
       const response = await fetchAuthorized("api/stream", { signal: abort.signal });
       if (response.status === 401) return abort.abort();
+      if (response.ok) onEvent("opened");
       if (!response.ok) why = await reason(response);
       else for await (const [event, value] of eventsOf(response.body)) {
         clearTimeout(silence);

@@ -75,8 +75,9 @@ function drawControl(field, common) {
   if (field.switch) return h("input", { ...common, type: "checkbox", role: "switch", checked: value === field.switch.on });
   if (options) {
     const selected = value === null ? "" : value;
-    const shown = field.mustChoose ? [["", "Choose…"], ...options] : options;
-    return h("select", { ...common, required: field.mustChoose }, shown.map(([key, title]) => h("option", { value: key, key, selected: key === selected }, title)));
+    return h("select", { ...common, required: field.mustChoose },
+      field.mustChoose && h("option", { value: "" }, "Choose…"),
+      options.map(([key, title]) => h("option", { value: key, key, selected: key === selected }, title)));
   }
   const given = Object.entries(field).filter(([key]) => INPUT_ATTRIBUTES.includes(key));
   const text = { ...common, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...Object.fromEntries(given) };

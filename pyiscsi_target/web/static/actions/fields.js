@@ -31,8 +31,17 @@ function freeName(name, taken) {
   return free;
 }
 
-function optionalTargets(targets) {
-  return { options: [...Object.keys(targets).map((name) => [name, nameOf(name)]), ["", "None (map the disk later)"]], flagIfEmpty: "no_target" };
+// Each target may belong to another cluster, so none is the default if the server has several.
+function targetChoice(names, { targets }) {
+  return { options: names.map((name) => [name, nameOf(name)]), mustChoose: Math.max(names.length, targets.size) > 1 };
+}
+
+// `value`: the option to select, if one is known to be right.
+function optionalTargets(targets, model, value) {
+  const { options, mustChoose } = targetChoice(Object.keys(targets), model);
+  options.push(["", "None (map the disk later)"]);
+  const choice = { options, flagIfEmpty: "no_target" };
+  return options.some(([key]) => key === value) ? { ...choice, value } : { ...choice, mustChoose };
 }
 
 function mutualUser(subject, settings) {
@@ -62,18 +71,18 @@ const CHOICES = {
 
   "device types": () => ({ options: [["", "Disk"], ["true", "DVD drive (for an ISO file)"]] }),
 
-  "targets": (_, { targets }) => {
-    const options = Object.keys(targets).map((name) => [name, nameOf(name)]);
-    return options.length > 1 && { options };
-  },
+  "targets": ({ model }, { targets }) => Object.keys(targets).length > 1 && targetChoice(Object.keys(targets), model),
 
-  "optional targets": (_, { targets }) => optionalTargets(targets),
+  "optional targets": ({ model, formerTarget }, { targets }) => optionalTargets(targets, model, formerTarget),
 
-  "clone targets": (_, { targets }) => ({ ...optionalTargets(targets), value: "" }),
+  "clone targets": ({ model }, { targets }) => optionalTargets(targets, model, ""),
 
-  "other targets": ({ otherTargets }) => ({ options: otherTargets.map((name) => [name, nameOf(name)]) }),
+  "other targets": ({ model, otherTargets }) => targetChoice(otherTargets, model),
 
-  "unmapped disks": ({ otherDisks }) => ({ options: otherDisks.map((name) => [name, name]) }),
+  "unmapped disks": ({ model, otherDisks }) => ({
+    options: otherDisks.map((name) => [name, name]),
+    mustChoose: otherDisks.length > 1 || model.targets.size > 1, // a disk may belong to another cluster
+  }),
 
   // The name is unknown if the inventory has failed, or does not have a new target yet.
   "display name": ({ display_name: value }) => ({ value, required: value !== undefined }),

@@ -31,8 +31,13 @@ export function drawQuantity(kind, input) {
   const units = new Set([...scale.units, chosen]); // the config may use another, such as GB
   return h("div.quantity",
     h("input", { ...input, inputmode: "decimal", value: value.number, placeholder: example.number, onchange: selectTypedUnit }),
-    h("select", { name: `${input.name}-unit`, "aria-label": "Unit", "aria-describedby": `${input.id}-label` },
+    h("select", { name: `${input.name}-unit`, "aria-label": "Unit", "aria-describedby": `${input.id}-label`, "data-initial": chosen },
       [...units].map((unit) => h("option", { key: unit, selected: unit === chosen }, unit))));
+}
+
+// Select the units that the form first showed.
+export function resetUnits(form) {
+  for (const select of form.querySelectorAll(".quantity select")) select.value = select.dataset.initial;
 }
 
 function selectTypedUnit({ target: input }) {

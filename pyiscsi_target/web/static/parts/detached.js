@@ -2,7 +2,7 @@
 
 import { actionButton, actionsFor, canChange } from "../actions/buttons.js";
 import { h } from "../dom.js";
-import { bytes, dateTime, sentence } from "../format.js";
+import { bytes, count, dateTime, sentence } from "../format.js";
 import { configVersion } from "../model.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
@@ -24,9 +24,10 @@ export function drawStorage({ status, targets }) {
 function detachedPanel(images, targets) {
   const describe = ({ name, path, why_kept: why, deletable_with_snapshots: hasSnapshots }) =>
     [h("b", name), h("div.iqn", path), why && !hasSnapshots && h("div.soft", `Cannot be deleted here: ${sentence(why, false)}`)];
+  const used = ({ allocated_bytes: size, snapshots }) => [bytes(size), snapshots > 0 && h("div.soft", `with ${count(snapshots, "snapshot")}`)];
   const buttons = (image) => [
     actionButton("attach", { image: image.path, size: null, name: null, parent: null },
-      { label: "Attach", title: `Attach disk "${image.name}"`, whyUnavailable: !targets.size && "create a target first" }),
+      { label: "Attach", title: `Attach disk "${image.name}"`, subject: { formerTarget: image.target }, whyUnavailable: !targets.size && "create a target first" }),
     image.deletable_with_snapshots
       ? actionButton("delete-image", { name: image.name, snapshots: true }, { label: "Delete with snapshots" })
       : actionsFor({ ...image, kind: "detached image" }),
@@ -35,7 +36,7 @@ function detachedPanel(images, targets) {
     !targets.size && h("p.soft", "To attach an image, create a target first."),
     table("detached images", [
       { title: "Disk", cell: describe, sort: ({ name }) => name },
-      { title: "Used", style: "wide number", cell: (one) => bytes(one.allocated_bytes), sort: (one) => one.allocated_bytes },
+      { title: "Used", style: "wide number", cell: used, sort: (one) => one.allocated_bytes },
       { title: "Detached", style: "wide", cell: ({ detached }) => (detached ? dateTime(detached) : none()) },
       actionsColumn(buttons),
     ], images, { pageRows: 10 }));

@@ -1,11 +1,12 @@
 // An action's form inside the setup checklist, which applies it without a dialog.
 //
-// A change that affects sessions, requires force or a sign-in, or would also apply pending edits of the
-// config file, continues in the action's dialog.
+// A change that has a warning, affects sessions, requires force or a sign-in, or would also apply pending
+// edits of the config file, continues in the action's dialog.
 
 import { continueInDialog, formOf } from "../actions/buttons.js";
 import { drawField } from "../actions/controls.js";
 import { fieldsOf } from "../actions/fields.js";
+import { resetUnits } from "../actions/quantity.js";
 import { valuesOf, withErrors } from "../actions/values.js";
 import { h, redraw } from "../dom.js";
 import { Unauthorized, Unreachable, send } from "../feed.js";
@@ -24,8 +25,11 @@ export function lastRun(action) {
   return runs.get(action) ?? {};
 }
 
-export function forgetRuns() {
-  runs.clear();
+// Forget the finished runs of these actions, or of all.
+export function forgetRuns(actions = [...runs.keys()]) {
+  for (const action of actions) {
+    if (!lastRun(action).isBusy) runs.delete(action);
+  }
 }
 
 // `about`: the known fields of the request. `subject` and `choices`: see fields.js. `omit`: fields that
@@ -47,13 +51,14 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
     redraw();
     queue = queue.then(() => run(form, values, onDone));
     if (!await queue) return;
-    // Prepare for the next entry. Selections stay, because they probably apply to it too.
+    // Prepare for the next entry. Selections stay, because they probably apply to it too, but a unit belongs to its number.
     const texts = element.querySelectorAll("input, textarea");
     for (const text of texts) text.value = "";
+    resetUnits(element);
     if (element.contains(document.activeElement)) texts[0]?.focus();
   };
-  // The result confirms the entry before the next status lists it. A report is shown by its step.
-  const result = !done?.result.checks && done?.text.split("\n")[0];
+  // The result confirms the entry before the next status lists it. A report or a secret is shown by its step.
+  const result = !done?.result.checks && !done?.password && done?.text.split("\n")[0];
   const notes = [!marked && error, result, ...done?.warnings ?? []].filter(Boolean);
   return h("form.inline", { key: action, onsubmit, "aria-label": label ?? form.verb },
     (marked ?? fields).map((field) => drawField(field, null, action)),
@@ -69,9 +74,9 @@ async function run(form, values, onDone) {
   const { action } = form;
   let result = {};
   try {
-    const { id, changes } = await send("POST", PATH, { action, ...values });
+    const { id, needs_review: needsReview } = await send("POST", PATH, { action, ...values });
     const pending = await send("GET", "api/pending");
-    if (!id || pending.changes.length || changes.some(({ sessions }) => sessions.length)) {
+    if (needsReview || pending.changes.length) {
       continueInDialog(form, values);
     } else {
       const done = await send("POST", `${PATH}/${id}`, {});

@@ -3,7 +3,7 @@
 import { drawField } from "../actions/controls.js";
 import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
-import { hasSignIn, hasToken, send, setSignIn, setToken, wasTokenRejected } from "../feed.js";
+import { checkToken, hasSignIn, send, setSignIn, setToken, tokenRole, wasTokenRejected } from "../feed.js";
 import { onServer, quoted, sentence, setInContainer } from "../format.js";
 
 const PATH = "api/sign-in";
@@ -19,6 +19,8 @@ let hasEnteredToken = false;
 export async function loadAccount() {
   account = await send("GET", PATH).catch(() => account);
   setInContainer(account?.in_container);
+  if (account) await checkToken();
+  if (tokenRole === "admin") prefersToken = false; // no other token would permit more
   redraw();
 }
 
@@ -36,8 +38,13 @@ export function hasSetupLink() {
 
 // `link`: a setup link, or null to leave the setup.
 function useSetupLink(link) {
-  if (link) sessionStorage.setItem(SETUP, /[\w-]*$/.exec(link.trim())[0]);
-  else sessionStorage.removeItem(SETUP);
+  if (link) {
+    sessionStorage.setItem(SETUP, /[\w-]*$/.exec(link.trim())[0]);
+    account = null; // the command that printed the link may have removed the password
+    loadAccount();
+  } else {
+    sessionStorage.removeItem(SETUP);
+  }
   attempt = {};
   redraw();
 }
@@ -166,7 +173,7 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
   return passwordForm("token", submit, [
     heading(isForChange ? title : "Sign in"),
     reportsRejection && h("p.complaint", { key: "invalid" }, "The token is invalid or no longer current."),
-    needsAdmin && hasToken() && h("p.complaint", { key: "read-only" }, "The current token is read-only."),
+    needsAdmin && tokenRole === "reader" && h("p.complaint", { key: "read-only" }, "The current token is read-only."),
     h("p", needsSetup
       ? "No administrator password is set yet. A new server prints a setup link in its log, and so does this command. Open the link, or paste it here."
       : "Run this command on the server. Then open the URL that it prints, or paste it here."),

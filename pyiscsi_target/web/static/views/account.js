@@ -1,7 +1,7 @@
 // The Account view: sign in, sign out and change the administrator password.
 
 import { h } from "../dom.js";
-import { Unauthorized, forgetCredentials, send } from "../feed.js";
+import { Unauthorized, forgetCredentials, send, tokenRole } from "../feed.js";
 import {
   account, insecureNote, loadAccount, newPasswordFields, newPasswordOf, passwordField, passwordForm, requestSignIn, signInForm, webCommand,
 } from "../parts/sign_in.js";
@@ -33,7 +33,13 @@ function sections(config) {
       h("p", "No administrator password is set. To set one, run this command on the server and open the link that it prints."),
       webCommand(config, "--setup"));
   }
-  if (!account.is_signed_in) return h("div.card", signInForm({ heading: (text) => h("h2", text), config, isForChange: true, needsAdmin: true }));
+  if (!account.is_signed_in) {
+    const isAdmin = tokenRole === "admin";
+    return [
+      isAdmin && panel("Admin token", null, h("p", { role: "status" }, "This tab has the admin token, so it can make changes.")),
+      h("div.card", { key: "form" }, signInForm({ heading: (text) => h("h2", text), config, isForChange: !isAdmin, needsAdmin: true })),
+    ];
+  }
   return [
     panel("Sign-in", null, passwordForm("sign-out", signOut, [
       h("p", "You are signed in as the administrator, in all tabs of this browser."),
