@@ -233,7 +233,8 @@ def parse_footer(raw: bytes) -> Footer:
 def size_problem(size_bytes: int, maximum_bytes: int) -> str:
     """Return why a VHD cannot have this size, or an empty string if it can."""
     if size_bytes > maximum_bytes:
-        return f"size {format_size(size_bytes)} must be at most {format_size(maximum_bytes)}"
+        # `format_size` would round the limit of 2040 GiB up to 2 TiB.
+        return f"size {format_size(size_bytes)} must be at most {maximum_bytes >> 30} GiB"
     if size_bytes <= 0 or size_bytes % SECTOR:
         return f"size {size_bytes} must be a positive multiple of {SECTOR} bytes"
     return ""

@@ -120,7 +120,7 @@ def test_a_failed_create_leaves_no_file(tmp_path):
     path = tmp_path / "d.vhd"
     assert "512-byte sectors" in refused("create", path, "--size", "1M", "--sector-size", 4096)
     assert "No such file" in refused("create", path, "--parent", tmp_path / "none.vhd")
-    assert str(2040 << 30) in refused("create", path, "--size", "3TiB")
+    assert "2040 GiB" in refused("create", path, "--size", "3TiB")
     assert names(tmp_path) == []
 
 

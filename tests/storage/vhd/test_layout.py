@@ -87,7 +87,7 @@ FOOTER_FIELDS: list[tuple[int, bytes, str]] = [
     (16, struct.pack(">Q", 1024), "dynamic disk header at byte 1024: the cookie"),
     (48, struct.pack(">Q", 0), "size 0 must be"),
     (48, struct.pack(">Q", 513), "size 513 must be"),
-    (48, struct.pack(">Q", (1 << 64) - 512), "size 18446744073709551104 must be"),
+    (48, struct.pack(">Q", (1 << 64) - 512), "size 16384 PiB must be"),
     (48, struct.pack(">Q", SIZE + BLOCK), "5 table entries, expected 6 to"),
     (60, struct.pack(">I", 1), "disk type 1"),
     (84, b"\1", "saved state"),

@@ -139,7 +139,8 @@ async def test_shrinking_over_data_is_rejected(empty):
 @pytest.mark.parametrize("size", [0, 513, 64 << 40])
 async def test_invalid_size_is_rejected(empty, size):
     disk = open_raw(empty)
-    with pytest.raises(StorageError, match="must be a positive multiple of 512"):
+    why = r"at most \d+ GiB" if size > 513 else "a positive multiple of 512"
+    with pytest.raises(StorageError, match=why):
         await disk.resize(size)
 
 
