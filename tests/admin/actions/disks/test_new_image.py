@@ -48,11 +48,14 @@ async def test_image_is_created_as_specified_without_a_server(tmp_path):
     await change(file, *CREATE, parent, "--size=8M", "--kind=fixed", "--block-size=2M")
     header = await asyncio.to_thread(image_info, parent)
     assert header.items() >= {"kind": "fixed", "block_bytes": 2 * MIB}.items()
+    await change(file, "disk", "map", parent)
     assert await error_kind(file, *CREATE, child, "--parent", parent) == "in_use"
-    await change(file, "disk", "detach", parent)
-    assert await error_kind(file, *ATTACH, parent, "--sector-size=4096") == "invalid"
+    await change(file, "disk", "unmap", parent)
     info = (await change(file, *CREATE, child, "--parent", parent))["disk_info"]
     assert (info["parent"], info["size_bytes"]) == (str(parent), 8 * MIB)
+    assert (await listed("disk", file))["d"]["read_only"]
+    await change(file, "disk", "detach", parent)
+    assert await error_kind(file, *ATTACH, parent, "--sector-size=4096") == "invalid"
 
 
 @pytest.mark.slow
