@@ -9,10 +9,12 @@ from ....backup.destination import Image
 from ....backup.restore.salvage import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
+from ....config.access.acl_index import RuleIndex
+from ....config.editing.edit import add_lun
 from ....config.editing.edit_jobs import set_job_disks
 from ....config.load import config_error
 from ....config.messages import spell
-from ....config.model import DiskConfig
+from ....config.model import DiskConfig, InitiatorRule, TargetConfig
 from ....config.tables.fields import Reach, keys_reaching
 from ....disks.adoption import owner_of
 from ....disks.identity.detached import recorded_images
@@ -136,24 +138,72 @@ def _add_original(new: Additions, name: str) -> Outcome:
         context.inform(logging.WARNING, text)
     path = _add_disk(new, image.disk, name, Reach.RESTORED)
     new.set_state(image.disk, name, {})
-    mappings = {}  # by target: a description of the disk's new LUN
+    mappings = []  # a description of each of the disk's new LUNs
     for target, old in new.plan.saved.config.targets.items():
-        luns = [lun for lun, mapped in old.luns.items() if mapped == image.disk]
-        if luns and target in config.targets:
+        if image.disk not in old.disks:
+            continue
+        if target not in config.targets:
+            context.inform(logging.WARNING, f"Its target {target} no longer exists.")
+            continue
+        if luns := [lun for lun, mapped in old.luns.items() if mapped == image.disk]:
             wanted = None if luns[0] in config.targets[target].luns else luns[0]
             lun = free_lun(config, context.file, target, name, wanted, context.inform, is_new=False)
             add_mapping(context, new.edit, target, lun, name)
-            mappings[target] = describe_mapping(target, lun)
-        elif luns:
-            context.inform(logging.WARNING, f"Its target {target} no longer exists.")
-        if any(image.disk in (rule.luns or {}).values() for rule in old.initiators):
-            text = f"It is not added to the LUN maps of individual initiators of target {target}."
-            context.inform(logging.WARNING, text)
+            mappings.append(describe_mapping(target, lun))
+        mappings += _rejoin_lun_maps(new, target, image.disk, name)
     _rejoin_jobs(new, image, name)
     context.explain("The disk will have its old serial number and WWN, but no reservations.")
-    where = f"and mapped it {' and '.join(mappings.values())}" if mappings else "without a target"
+    where = f"and mapped it {' and '.join(mappings)}" if mappings else "without a target"
     line = f'Restored disk "{name}" from {image.backup.path} to {path}, {where}.'
     return Outcome((line,), result={"path": str(path), "size_bytes": image.entry.size_bytes})
+
+
+def _rejoin_lun_maps(new: Additions, target: str, disk: str, name: str) -> list[str]:
+    """Add a restored disk back to the initiators' own LUN maps, and describe each new LUN.
+
+    `disk` is its name in the backup. No entry of `initiators` is created, and none gets a map.
+    """
+    old = new.plan.saved.config.targets[target]
+    current = new.edit.config.targets[target]
+    old_maps = {str(rule): rule.luns or {} for rule in reversed(old.initiators)}
+    mappings = []
+    for number, rule in enumerate(current.initiators):
+        luns = [lun for lun, mapped in old_maps.get(str(rule), {}).items() if mapped == disk]
+        if not luns:
+            continue
+        lun = luns[0]
+        preceding = current.initiators[:number]
+        if rule.luns is None:
+            if disk in old.luns.values():  # the target's map now provides the disk
+                continue
+            why = "that entry no longer has its own map"
+        elif lun in rule.luns:
+            why = f'LUN {lun} is now disk "{rule.luns[lun]}"'
+        elif _would_gain_access(rule, preceding, old, disk):
+            why = "that entry now applies to initiators that did not have the disk"
+        else:
+            own_map = sum(other.luns is not None for other in preceding)
+            add_lun(new.edit.document, target, lun, name, own_map=own_map)
+            mappings.append(f"{describe_mapping(target, lun)} for {rule}")
+            continue
+        text = f"It is not added to the LUN map of {rule} on target {target}, because {why}."
+        new.context.inform(logging.WARNING, text)
+    return mappings
+
+
+def _would_gain_access(
+    rule: InitiatorRule, preceding: Sequence[InitiatorRule], old: TargetConfig, disk: str
+) -> bool:
+    """Return whether `rule` may apply to an initiator from which the `old` target hid `disk`.
+
+    The first matching rule applies, so a pattern takes over the initiators of a removed rule.
+    """
+    preceding_rules = RuleIndex(preceding)
+    for old_rule, initiators in RuleIndex(old.initiators).deciding(rule):
+        had_disk = disk in old.luns_of(old_rule).values()
+        if not had_disk and preceding_rules.covering(initiators) is None:
+            return True
+    return False
 
 
 def _rejoin_jobs(new: Additions, image: Image, name: str) -> None:
