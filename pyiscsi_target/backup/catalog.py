@@ -34,6 +34,7 @@ from .destination import (
     Backup,
     Image,
     backups_in,
+    directories_in,
     is_backup,
     is_named_after_its_time,
     with_subdirectories,
@@ -294,10 +295,51 @@ def responsive_backups(
 
 
 def job_destinations(backup: Backup) -> list[Path]:
-    """Return the destinations of the jobs that a backup has recorded. These paths are untrusted."""
+    """Return where the jobs in a backup wrote, and where their backups have moved since.
+
+    These paths are untrusted.
+    """
+    return [*_recorded_destinations(backup).values(), *moved_destinations(backup).values()]
+
+
+def _recorded_destinations(backup: Backup) -> dict[str, Path]:
     assert backup.manifest is not None
-    paths = [job.get("destination") for job in backup.manifest.jobs.values()]
-    return [Path(path) for path in paths if isinstance(path, str) and os.path.isabs(path)]
+    paths = {name: job.get("destination") for name, job in backup.manifest.jobs.items()}
+    return {
+        name: Path(path)
+        for name, path in paths.items()
+        if isinstance(path, str) and os.path.isabs(path)
+    }
+
+
+def moved_destinations(backup: Backup) -> dict[str, Path]:
+    """Return, by job, the other destinations that have moved together with that of `backup`.
+
+    If their drive is mounted at another path, they are still beside, inside or above it.
+    """
+    own = backup.path.parent
+    moved = {}
+    for job, recorded in _recorded_destinations(backup).items():
+        nearby = (own.parent / recorded.name, own / recorded.name, own.parent)
+        # The recorded path is not read here, because it may be a share that hangs.
+        if recorded in nearby:
+            continue
+        for folder in nearby:
+            if _is_destination_of(job, folder, backup):
+                moved[job] = folder
+                break
+    return moved
+
+
+def _is_destination_of(job: str, folder: Path, backup: Backup) -> bool:
+    """Return whether the newest backup in `folder` is from `job` of the server of `backup`."""
+    with suppress(ExpectedError, OSError, ValueError):  # a path from a backup is untrusted
+        for other in map(Backup.load, directories_in(folder)):
+            if other.manifest is not None:
+                # A backup records its own destination as an empty string.
+                is_of_job = other.manifest.jobs.get(job, {}).get("destination") == ""
+                return is_of_job and not {*other.seeds.values()}.isdisjoint(backup.seeds.values())
+    return False
 
 
 def time_of(backup: Backup) -> float:

@@ -25,7 +25,8 @@ from ..admin.actions.secret_files import secret_version
 from ..admin.actions.settings import SettingInfo, list_settings
 from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, running_config
 from ..admin.control.names import OperatingSystem, rescan_command
-from ..admin.jobs.backup_report import BackupReport, backup_report
+from ..admin.jobs.backup_report import BackupReport, backup_report, known_destinations
+from ..config.model import Config
 from ..config.tables.display import Group
 from ..util.threads import result_of, run_in_thread
 from .actions.previews import read_timeout
@@ -163,14 +164,27 @@ def _list_backups(context: ActionContext) -> BackupList:
     config = context.load()
     folder = config.server.backup_folder
     report, disks = backup_report(config, file=context.file), disks_by_device(config, context.file)
+    found = [*found_backups(config)]
+    for unresumed in _unresumed_destinations(config, found):
+        report["destinations"] += backup_report(config, unresumed, context.file)["destinations"]
     paths = [Path(destination["folder"]) for destination in report["destinations"]]
     return {
         **report,
         "backup_folder": None if folder is None else str(folder),
         "permitted": [str(path) for path in paths if is_permitted(config, path)],
         "same_file_system": {str(path): disks.get(device_of(path), []) for path in paths},
-        "found": [*found_backups(config)],
+        "found": found,
     }
+
+
+def _unresumed_destinations(config: Config, found: list[FoundBackup]) -> list[Path]:
+    """Return the directories with backups that are unknown until a recovered job is resumed."""
+    recovery = last_recovery(config)
+    if recovery is None:
+        return []
+    of_jobs = {job.get("folder") for job in recovery["jobs"]}
+    folders = {Path(backup["folder"]) for backup in found if backup["folder"] in of_jobs}
+    return sorted(folders - known_destinations(config).keys())
 
 
 class _Reader:

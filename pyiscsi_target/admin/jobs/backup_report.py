@@ -42,6 +42,8 @@ from ..monitoring.alerts.last_backups import (
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
 
+RESTORE_FIRST = "If this server replaces a lost one, restore that server first."
+
 # The report of a new backup mentions its space usage only if that is notably larger than the data
 # written. The difference must exceed both of these limits.
 _NOTABLE_RATIO = 1.2
@@ -128,6 +130,19 @@ def is_removed(image: Image, current: Mapping[str, str | None]) -> bool:
     return image.seed not in current.values() if image.seed else image.disk not in current
 
 
+def may_await_recovery(config: Config, folder: Path, backups: Sequence[Backup]) -> bool:
+    """Return whether the `backups` in `folder` may be those of a lost server that this replaces.
+
+    An empty config may itself be what was lost. Blocking. Raises StateError.
+    """
+    current = current_seeds(config)
+    if not current:
+        return True
+    if known_destinations(config).get(folder, Results()).times_s:
+        return False
+    return all(is_removed(image, current) for backup in backups for image in backup.images.values())
+
+
 def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) -> str:
     """Return a warning if the disk of `copy` was replaced with an empty one, or else "".
 
@@ -173,12 +188,14 @@ def kept_backups(
     names = (*manifest.disks, *manifest.missing, *manifest.excluded)
     current, keep = {name: newest.seeds.get(name) for name in names}, None
     lost: set[str] = set()
+    awaits_recovery = False
     if config is not None:
         jobs = config.backup_jobs.values()
         keep = next((job.keep for job in jobs if job.destination == folder), None)
         with suppress(StateError):
             current = current_seeds(config)
             lost = disks_with_lost_identity(config, backups)
+            awaits_recovery = may_await_recovery(config, folder, backups)
     reports: list[KeptReport] = []
     for images in copies_by_identity(backups):
         last, removed = images[0], is_removed(images[0], current)
@@ -191,12 +208,16 @@ def kept_backups(
             about = f'disk "{last.disk}" with an identity that it may have lost'
             status = command_line("status", str(file or "CONFIG"))
             remedy = f"While the server is running, `{status}` shows whether to restore it."
+        elif removed and awaits_recovery:
+            removed = False
+            about = f'disk "{last.disk}", which this server does not have'
+            if last.disk in current:
+                about = f'another disk named "{last.disk}"'
+            remedy = RESTORE_FIRST
         elif removed:
             about = f'{"an earlier" if last.disk in current else "the removed"} disk "{last.disk}"'
             words = ("backups", "forget", str(file or "CONFIG"), str(folder), "--disk", last.disk)
             remedy = f"If you no longer need them, run `{command_line(*words)}`."
-            if not current:
-                remedy = f"If this server replaces a lost one, restore that server first. {remedy}"
         elif last.seed is None:
             about = f'a disk "{last.disk}" of unknown identity'
             remedy = "If you no longer need them, delete these backups."

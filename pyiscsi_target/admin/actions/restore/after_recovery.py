@@ -11,6 +11,7 @@ from contextlib import suppress
 from pydantic import TypeAdapter, ValidationError
 from typing_extensions import TypedDict
 
+from ....backup.catalog import moved_destinations
 from ....backup.destination import Backup, directories_in, with_subdirectories
 from ....backup.manifest import read_small, write_private
 from ....config.model import Config
@@ -63,8 +64,11 @@ def old_jobs(
     if backup.manifest is None:
         return
     destinations = {str(job.destination) for job in config.backup_jobs.values()}
+    moved = moved_destinations(backup)
     for name, job in backup.manifest.jobs.items():
         keys = {**job, "name": name}
+        if name in moved:
+            keys["destination"] = str(moved[name])
         with suppress(ValidationError, KeyError, TypeError):
             if name in config.jobs:
                 continue

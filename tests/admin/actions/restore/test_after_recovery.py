@@ -1,0 +1,92 @@
+"""What a new server shows and offers before and after it is recovered."""
+
+import asyncio
+import json
+
+import pytest
+
+from pyiscsi_target.backup.catalog import moved_destinations
+from pyiscsi_target.backup.destination import backups_in
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.web_api import serving_web_api
+from tests.support.storage.backups import Lab, run
+from tests.support.storage.losses import Loss
+
+
+def with_two_jobs(directory, first="nightly", second="weekly"):
+    """Return a lab whose jobs "one" and "two" have each made a backup below its destination."""
+    lab = Lab(directory)
+    lab.destination.mkdir()
+    folders = {"one": lab.destination / first, "two": lab.destination / second}
+    for job, folder in folders.items():
+        run("schedule", "add", lab.config, job, folder)
+    for folder in folders.values():
+        run("backup", lab.config, folder)
+    return lab
+
+
+@pytest.mark.slow
+async def test_all_jobs_are_listed_and_resumed_after_their_drive_has_moved(tmp_path):
+    lab = await asyncio.to_thread(with_two_jobs, tmp_path)
+    moved = lab.destination.rename(tmp_path / "moved")
+    for image in lab.directory.glob("*.img"):
+        image.unlink()
+    folders = {"one": moved / "nightly", "two": moved / "weekly"}
+    (tmp_path / "new").mkdir()
+    server = {"backup_folder": str(moved)}
+
+    async def listed():
+        destinations = (await page.ask("/api/backups"))[1]["destinations"]
+        return sorted(one["folder"] for one in destinations if one["backups"])
+
+    async with serving_web_api(tmp_path / "new", server=server, disks={}, targets={}) as page:
+        await page.do(await page.preview("restore-server", folder=str(folders["two"])))
+        for job in (await page.ask("/api/inventory"))[1]["recovery"]["jobs"]:
+            assert await listed() == [*map(str, folders.values())]
+            await page.do(await page.preview(**job))
+        assert await listed() == [*map(str, folders.values())]
+    jobs = load_config(page.config).backup_jobs
+    assert {name: job.destination for name, job in jobs.items()} == folders
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(("first", "second"), [("a", "b"), (".", "b"), ("a", ".")])
+def test_other_destination_is_found_beside_inside_or_above(tmp_path, first, second):
+    lab = with_two_jobs(tmp_path, first, second)
+    assert moved_destinations(backups_in(lab.destination / first)[0]) == {}
+    moved = lab.destination.rename(tmp_path / "moved")
+    assert moved_destinations(backups_in(moved / first)[0]) == {"two": moved / second}
+
+
+@pytest.mark.slow
+def test_job_does_not_move_to_the_backups_of_another_server(tmp_path):
+    (tmp_path / "other").mkdir()
+    lab, other = with_two_jobs(tmp_path), with_two_jobs(tmp_path / "other")
+    moved = (lab.destination / "nightly").rename(other.destination / "moved")
+    assert moved_destinations(backups_in(moved)[0]) == {}
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("loss", ["everything", "config", "everything, and has a new disk"])
+def test_disks_of_a_lost_server_are_not_offered_for_release(tmp_path, loss):
+    def kept():
+        listed = run("backups", "list", lab.config, lab.destination, "--json")
+        return json.loads(listed)["destinations"][0]["kept"]
+
+    lab = Loss(tmp_path)
+    lab.back_up()
+    lab.lose(state=loss != "config")
+    if "new disk" in loss:
+        image = lab.drives["a"] / "new.img"
+        image.write_bytes(bytes(4096))
+        run("disk", "attach", image, "--no-target", "--config", lab.config)
+    assert [one["removed"] for one in kept()] == [False, False]
+    for one in kept():
+        assert "removed" not in one["reason"]
+        assert "forget" not in one["remedy"]
+    forget = ("backups", "forget", lab.config, lab.destination, "--disk", "a", "--dry-run")
+    assert "restore that server first" in run(*forget)
+    if "new disk" in loss:
+        lab.back_up()
+        assert [one["removed"] for one in kept()] == [True, True]
+        assert "restore that server first" not in run(*forget)
