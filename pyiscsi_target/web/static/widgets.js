@@ -96,11 +96,12 @@ export function capacity({ allocated_bytes: used, size_bytes: size }) {
 }
 
 const FEW = 5; // entries of a list that are shown initially
+export const FEW_WARNINGS = 20; // more only if a warning is repeated for each of many disks
 
 // A list whose entries after the first few are collapsed.
-export function firstFew(tag, entries) {
+export function firstFew(tag, entries, few = FEW) {
   return [
-    entries.length > 0 && h(tag, entries.slice(0, FEW)),
-    entries.length > FEW && h("details", h("summary", `${entries.length - FEW} more`), h(tag, entries.slice(FEW))),
+    entries.length > 0 && h(tag, entries.slice(0, few)),
+    entries.length > few && h("details", h("summary", `${entries.length - few} more`), h(tag, entries.slice(few))),
   ];
 }

@@ -12,6 +12,7 @@ from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader
 from tests.support.frontends.browser import (
     accessibility_violations,
+    close_result,
     complete,
     confirm,
     expect,
@@ -51,7 +52,12 @@ async def test_surviving_images_are_kept_after_a_new_target_is_removed(tmp_path,
         await press(page, "Restore this server")
         dialog = page.get_by_role("dialog")
         await expect(dialog).to_contain_text("its existing image")
-        await complete(page)
+        await confirm(page)
+        await expect(dialog.locator(".notes").first).to_contain_text("must never run again")
+        await expect(dialog.locator(".notes").first).not_to_contain_text("Restored the disks")
+        await expect(dialog.get_by_text("The config is from")).to_be_visible()
+        assert not await accessibility_violations(page)
+        await close_result(page)
         await expect(page.locator(".setup")).to_contain_text("The last backup was made")
     assert (lab.paths(), await asyncio.to_thread(lab.data)) == (lab.images, lab.disks)
 

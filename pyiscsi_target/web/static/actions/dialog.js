@@ -17,7 +17,7 @@ import { drawMessages, drawProgress } from "../parts/progress.js";
 import { signInForm } from "../parts/sign_in.js";
 import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
-import { firstFew, icon, withCode } from "../widgets.js";
+import { FEW_WARNINGS, firstFew, icon, withCode } from "../widgets.js";
 import { remedyForms, withoutCommands } from "./catalog.js";
 import { drawChangeOfDisks, drawChanges } from "./changes.js";
 import { clearConfirmation, showConfirmation } from "./confirmation.js";
@@ -419,7 +419,7 @@ const STEPS = {
       h("div.effects", { key: "effects" },
         isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
         form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
-        firstFew("div.notes", warnings.map((text) => h("p", withCode(shorten(sentence(text))))))),
+        firstFew("div.notes", warnings.map(drawNote), FEW_WARNINGS)),
       buttons(
         form.can_force && (harmful.length > 0 || isPreviewForced) && h("label.check", { key: "force" },
           h("input", { type: "checkbox", checked: isPreviewForced, "aria-disabled": isBusy && "true", onclick: ignoreIfBusy, onchange: force }),
@@ -460,11 +460,11 @@ const STEPS = {
     // The rescan advice after a resize is shown per operating system instead.
     const hasRescan = request.action === "grow" && rescan(request)?.some(Boolean);
     const results = text.split("\n").slice(0, hasRescan ? 1 : undefined);
-    results.push(...warnings);
     return [
       errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
-      firstFew("div.notes", results.map((line) => h("p", withCode(shorten(sentence(line)))))),
       drawError(errors.join("\n")),
+      firstFew("div.notes.caution", warnings.map(drawNote), FEW_WARNINGS),
+      firstFew("div.notes", results.map(drawNote)),
       password && drawSecret(password, request),
       rescan(request),
       h("div.equivalent", h("h3", "Equivalent command"), lines(command)),
@@ -480,6 +480,10 @@ const STEPS = {
 
 function heading(content) {
   return h("h2", { id: "act", tabindex: -1 }, content);
+}
+
+function drawNote(text) {
+  return h("p", withCode(shorten(sentence(text))));
 }
 
 function drawError(text) {

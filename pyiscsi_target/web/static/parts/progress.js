@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { bytes, capitalized, sentence } from "../format.js";
-import { firstFew } from "../widgets.js";
+import { FEW_WARNINGS, firstFew } from "../widgets.js";
 
 export function isActive({ state }) {
   return state === "running" || state === "cancelling";
@@ -20,6 +20,7 @@ export function drawProgress({ action, state, progress }) {
 
 export function drawMessages({ warnings, output, errors }) {
   return h("div.messages", { key: "messages", role: "status" },
-    [warnings, output].map((texts) => firstFew("div", texts.map((text) => h("p.soft", sentence(text))))),
-    errors.map((text) => h("p", sentence(text))));
+    errors.map((text) => h("p", sentence(text))),
+    firstFew("div.caution", warnings.map((text) => h("p", sentence(text))), FEW_WARNINGS),
+    firstFew("div", output.map((text) => h("p.soft", sentence(text)))));
 }

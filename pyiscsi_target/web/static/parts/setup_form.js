@@ -59,7 +59,7 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
   };
   // The result confirms the entry before the next status lists it. A report or a secret is shown by its step.
   const result = !done?.result.checks && !done?.password && done?.text.split("\n")[0];
-  const notes = [!marked && error, result, ...done?.warnings ?? []].filter(Boolean);
+  const notes = [!marked && error, ...done?.warnings ?? [], result].filter(Boolean);
   return h("form.inline", { key: action, onsubmit, "aria-label": label ?? form.verb },
     (marked ?? fields).map((field) => drawField(field, null, action)),
     h("div.tools", { key: "tools" },
