@@ -112,6 +112,8 @@ async def demo_server(directory: Path) -> AsyncIterator[DemoServer]:
     errors = _Errors()
     logger.addHandler(errors)
     propagates, logger.propagate = logger.propagate, False
+    level = logger.level
+    logger.setLevel(logging.INFO)  # the Events view lists only what is logged
     try:
         app = Application(load_config(path), directory)
         app.handle_signals()
@@ -123,5 +125,6 @@ async def demo_server(directory: Path) -> AsyncIterator[DemoServer]:
         finally:
             await app.drain()
     finally:
+        logger.setLevel(level)
         logger.propagate = propagates
         logger.removeHandler(errors)

@@ -47,6 +47,7 @@ class Simulation:
         self.nodes["A"].other, self.nodes["B"].other = self.nodes["B"], self.nodes["A"]
         self.is_controlled = False
         self.is_finishing = False
+        self.is_ending = False  # too late for a presenter to take control
         self.is_network_cut = False
         self._planned = deque(incidents)
         self._pressed: Incident | None = None
@@ -70,6 +71,7 @@ class Simulation:
             await self.close()
             raise
         finally:
+            self.is_ending = True
             heartbeats.cancel()
             await asyncio.gather(heartbeats, return_exceptions=True)
 
@@ -87,18 +89,27 @@ class Simulation:
         is_healthy = all(node.is_healthy for node in self.nodes.values())
         return is_healthy and bool(self.scene.log.writers) and not self._in_incident
 
+    @property
+    def accepts_press(self) -> bool:
+        """Whether `press` would start an incident now."""
+        if self.is_finishing or self.is_ending:
+            return False
+        return self.is_steady and self._pressed is None
+
     def take_control(self) -> None:
         """Cancel the planned incidents and the end of the run. The current incident completes."""
         self.is_controlled = True
 
-    def press(self, type: IncidentType) -> None:
-        """Take control, and start an incident unless one is in progress.
+    def press(self, type: IncidentType) -> bool:
+        """Take control, start an incident unless one is in progress, and return whether it starts.
 
         A power failure affects the owner.
         """
         self.take_control()
-        if self.is_steady and self.scene.owner is not None:
-            self._pressed = Incident(type, self.scene.owner)
+        if not self.accepts_press or self.scene.owner is None:
+            return False
+        self._pressed = Incident(type, self.scene.owner)
+        return True
 
     def finish(self) -> None:
         """End the run as soon as both nodes are healthy."""
@@ -151,6 +162,7 @@ class Simulation:
         return pressed
 
     async def _end(self) -> Outcome:
+        self.is_ending = True
         async with self.scene.log.lock:
             await asyncio.gather(*map(self._stop, self.nodes))
         owner = self.nodes[self.scene.owner or ""]

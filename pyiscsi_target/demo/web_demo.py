@@ -46,6 +46,7 @@ _INCIDENTS = {
 }
 _CONTROL, _FINISH = "control", "finish"
 _AGAIN, _ANOTHER = "again", "another"
+_OPEN = "open"  # not a button: a tab has opened a URL with a seed
 
 
 class _Run:
@@ -141,7 +142,7 @@ class WebDemo:
         owner = simulation.scene.owner or "A"
         last_writers = [*islice(reversed(simulation.scene.log.writers.values()), BUSY_RECORDS)]
         is_busy = last_writers.count(owner) == BUSY_RECORDS
-        is_ready = simulation.is_steady and is_busy and not simulation.is_finishing
+        is_ready = simulation.accepts_press and is_busy
         incidents = [
             _action(type, label.format(owner=owner), enabled=is_ready)
             for type, label in _INCIDENTS.items()
@@ -154,19 +155,33 @@ class WebDemo:
         ]
 
     async def _on_request(self, request: DemoRequest) -> Json:
-        """Handle a button press. "again" restarts immediately, with `seed` if one is given."""
+        """Handle a button press. "again" restarts immediately, with `seed` if one is given.
+
+        "open" starts the run of another `seed`, but never replaces one that a presenter controls.
+        """
         action, seed = request.action, request.seed
+        simulation = self._run.simulation
+        if not 0 <= (seed or 0) <= SEED_MAXIMUM:
+            raise ControlError(f"seed: must be a number from 0 to {SEED_MAXIMUM}")
+        # The buttons are up to a second behind, so they may still look enabled.
+        if simulation.is_ending and action in (*_INCIDENTS, _CONTROL):
+            raise ControlError('this run has just ended; select "Run again"')
         if action in _INCIDENTS:
-            self._run.simulation.press(cast(IncidentType, action))
+            if not simulation.press(cast(IncidentType, action)):
+                raise ControlError(
+                    "only one failure can run at a time; try again when the cluster has recovered"
+                )
         elif action == _CONTROL:
-            self._run.simulation.take_control()
+            simulation.take_control()
         elif action == _FINISH:
-            self._run.simulation.finish()
+            if not simulation.is_ending:
+                simulation.finish()
+        elif action == _OPEN:
+            if seed is not None and seed != self._run.seed and not simulation.is_controlled:
+                self._restart(seed)
         elif action == _ANOTHER:
             self._restart(random.randint(0, SEED_MAXIMUM))
         elif action == _AGAIN:
-            if not 0 <= (seed or 0) <= SEED_MAXIMUM:
-                raise ControlError(f"seed: must be a number from 0 to {SEED_MAXIMUM}")
             self._restart(self._run.seed if seed is None else seed)
         else:
             raise ControlError(f"unknown action {action!r}")

@@ -257,6 +257,13 @@ class TestPresenter:
         scenario.simulation.finish()
         assert [result.new for result in (await running).results] == ["B"]
 
+    async def test_second_press_does_not_replace_one_that_has_yet_to_start(self, scenario):
+        running = scenario.start(timing=replace(FAST, together_s=60.0))
+        await scenario.until(lambda: scenario.simulation.is_steady)
+        assert [scenario.simulation.press(type) for type in ("power", "slow")] == [True, False]
+        scenario.simulation.finish()
+        assert [result.new for result in (await running).results] == ["B"]
+
     @pytest.mark.slow(after=1)
     @pytest.mark.parametrize("button", ["finish", "take_control"])
     async def test_failover_that_has_begun_completes(self, scenario, button):

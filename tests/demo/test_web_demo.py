@@ -1,6 +1,7 @@
 """The demo in the web UI: its status, and its buttons."""
 
 import asyncio
+import logging
 from dataclasses import replace
 
 import pytest
@@ -83,7 +84,7 @@ async def test_buttons_cause_incidents_and_seeds_are_validated(server):
     await page.press("power")
     demo = await page.until(lambda demo: demo["owner"] == "B")
     assert demo["is_controlled"]
-    await page.press("again", seed=7)  # like a URL with this seed
+    await page.press("again", seed=7)
     demo = await page.until(lambda demo: demo["owner"] == "A")
     assert (demo["seed"], demo["outcome"], demo["is_controlled"]) == (7, None, False)
     for action, seed in (("again", 10_000), ("again", "x"), ("again", True), ("explode", None)):
@@ -119,6 +120,45 @@ async def test_running_again_is_no_preemption_and_no_failover(server, failovers)
     running.cancel()
     removals = [event for event in status["events"] if event.get("removed")]
     assert (len(removals), len(status["failovers"]), stage.failures) == (failovers, failovers, [])
+
+
+async def test_url_selects_a_run_unless_a_presenter_controls_one(server):
+    stage, page = WebDemo(server, CLASSIC_SEED, ENDLESS), Page(server)
+    await page.press("open", seed=7)
+    await page.press("control")
+    await page.press("open", seed=CLASSIC_SEED)
+    assert (stage.report()["seed"], stage.report()["is_controlled"]) == (7, True)
+
+
+@pytest.mark.parametrize("first", ["pressed", pytest.param("planned", marks=pytest.mark.slow)])
+async def test_press_during_a_failure_is_rejected(server, first):
+    timing = replace(ENDLESS if first == "pressed" else FAST, alone_s=60.0)
+    stage, page = WebDemo(server, CLASSIC_SEED, timing), Page(server)
+    running = asyncio.create_task(stage.run())
+    if first == "pressed":
+        await page.until(lambda demo: "Power off node A" in labels(demo))
+        await page.press("power")
+    else:
+        await page.until(lambda demo: demo["owner"] == "B")
+    with pytest.raises(ControlError, match="one failure"):
+        await page.press("slow")
+    assert stage.report()["is_controlled"]
+    running.cancel()
+
+
+async def test_ended_run_has_logged_its_failover_and_cannot_be_controlled(tmp_path, caplog):
+    caplog.set_level(logging.WARNING)  # as in a process that has not configured its log
+    async with demo_server(tmp_path) as server:
+        stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
+        running = asyncio.create_task(stage.run())
+        await page.until(lambda demo: demo["outcome"])
+        assert "failover" in [event["event"] for event in server.app.status.report()["events"]]
+        for action in ("power", "control"):
+            with pytest.raises(ControlError, match="ended"):
+                await page.press(action)
+        await page.press("finish")
+        assert not stage.report()["is_controlled"]
+        running.cancel()
 
 
 async def test_a_disk_that_fails_is_reported(server, monkeypatch):

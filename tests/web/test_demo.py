@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from pyiscsi_target.client import ConnectionLost, Portal, Session
+from pyiscsi_target.demo.incidents import CLASSIC_SEED
 from tests.support.frontends.browser import (
     accessibility_violations,
     expect,
@@ -29,7 +30,10 @@ async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
         url = address.partition("?")[0]
         assert process.wait_for_line(r"ssh -L (\d+):(127.0.0.1:\1) ")[2] in url
         async with open_page(browser, url, viewport={"width": 1280, "height": 800}) as page:
+            await page.goto(re.sub("seed=[0-9]+", "seed=7", address))
+            await expect(page.get_by_text("Seed 7")).to_be_visible()
             await page.goto(address)
+            await expect(page.get_by_text(f"Seed {CLASSIC_SEED}")).to_be_visible()
             await expect(page.locator(".story")).to_contain_text("reserves the disk")
             assert await layout_problems(page) == []
             await page.get_by_role("button", name="Power off node A").click()
@@ -39,9 +43,14 @@ async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
             assert await accessibility_violations(page) == []
             for part in (".stage", ".timeline"):
                 await expect(page.locator(part)).to_be_in_viewport(ratio=1)
-            await page.goto(re.sub("seed=[0-9]+", "seed=7", address))
-            await expect(page.get_by_text("Seed 7")).to_be_visible()
-            await expect(page.locator(".told")).to_contain_text("reserves the disk")
+            async with page.expect_response("**/api/demo"):
+                await page.goto(re.sub("seed=[0-9]+", "seed=8", address))
+            await expect(page).to_have_url(address.partition("#")[0])
+            await expect(page.get_by_text("Nothing fails until")).to_be_visible()
+            async with open_page(browser, url) as without_token:
+                await without_token.get_by_role("button", name="Finish").click()
+                await expect(without_token.locator(".sign-in")).to_contain_text("demo printed")
+                await expect(without_token.locator(".sign-in")).not_to_contain_text("pyiscsi")
         process.send_signal(signal.SIGINT)
         assert process.wait() == 0
     assert not os.listdir(tmp_path)
@@ -78,6 +87,7 @@ async def test_presenter_runs_the_demo_by_keyboard_on_a_projector(tmp_path, brow
             await expect(page.get_by_text("Finishing as soon as")).to_be_visible()
             await expect(page.locator(".outcome p")).to_have_text([re.compile("defended")])
             await expect(page.locator(".told")).to_contain_text("unchanged")
+            await expect(page.get_by_text("You controlled this run")).to_be_visible()
             await expect(page.locator(".player .state")).to_have_text(["stopped", "stopped"])
             await expect(page.locator(".stage")).not_to_contain_text("record")
             await expect(page.locator(".outcome")).to_be_in_viewport(ratio=1)

@@ -6,12 +6,12 @@ import { withWholeQuantities } from "../wrapping.js";
 
 let wanted = new URLSearchParams(location.search).get("seed"); // the run that the URL specifies
 
-// Start the run that the URL specifies. After that, keep the URL in sync with the current run.
+// Ask for the run that the URL specifies. After that, keep the URL in sync with the current run.
 export function followSeed({ demo }, change) {
   if (!demo) return;
   const seed = String(demo.seed);
   if (wanted !== null && wanted !== seed) {
-    change("POST", "api/demo", { action: "again", seed: Number(wanted) });
+    change("POST", "api/demo", { action: "open", seed: Number(wanted) });
   } else if (new URLSearchParams(location.search).get("seed") !== seed) {
     history.replaceState(null, "", `?seed=${seed}${location.hash}`);
   }
@@ -25,7 +25,8 @@ export function drawDemoTitle(demo) {
 function modeOf({ seed, is_controlled: isControlled, actions, outcome }) {
   const isFinishing = actions.some(({ action, enabled }) => action === "finish" && !enabled);
   if (isFinishing) return "Finishing as soon as the cluster has recovered…";
-  return isControlled && !outcome ? "Nothing fails until you press a button." : `Seed ${seed}: this URL repeats the same run.`;
+  if (!isControlled) return `Seed ${seed}: this URL repeats the same run.`;
+  return outcome ? `You controlled this run. "Run again" starts the planned failures of seed ${seed}.` : "Nothing fails until you press a button.";
 }
 
 export function drawDemo({ demo }, change) {

@@ -158,6 +158,7 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
     ], "Sign in", buttons);
   }
   const needsSetup = !isForChange && account?.is_secure && !account.has_password;
+  const isDemo = !account && new URLSearchParams(location.search).has("seed"); // this tab may be denied the status
   const submit = ({ token }) => {
     if (token.includes("#setup=")) {
       document.querySelector("dialog[open]")?.close();
@@ -176,8 +177,10 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
     needsAdmin && tokenRole === "reader" && h("p.complaint", { key: "read-only" }, "The current token is read-only."),
     h("p", needsSetup
       ? "No administrator password is set yet. A new server prints a setup link in its log, and so does this command. Open the link, or paste it here."
+      : isDemo ? "Open the URL that the demo printed when it started, or paste it here."
       : "Run this command on the server. Then open the URL that it prints, or paste it here."),
-    webCommand(config, needsSetup ? "--setup" : needsAdmin && "--admin"),
+    !isDemo && webCommand(config, needsSetup ? "--setup" : needsAdmin && "--admin"),
+    !isDemo && !isForChange && !account && h("p", { key: "demo" }, "If this is the demo, use the URL that it printed instead."),
     isForChange && account?.is_secure && !account.has_password &&
       h("p", { key: "setup" }, "To sign in with a password instead, run the web command with --setup."),
     passwordField("token", needsSetup ? "Setup link or token" : "Token", 0, {}),
