@@ -332,7 +332,7 @@ class Recovery:
             # Storing a restored disk's identity can take it from a detached disk. Check the edit
             # first, so that this does not happen for a disk that then cannot be added.
             if not context.dry_run:
-                apply_edit(replace(context, dry_run=True), edit, "", named=self._named)
+                apply_edit(context.silent_dry_run(), edit, "", named=self._named)
             additions.commit(undo)
             try:
                 outcome = apply_edit(context, edit, added.lines[0], named=self._named)

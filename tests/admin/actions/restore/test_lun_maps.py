@@ -38,6 +38,7 @@ def test_disk_returns_only_to_the_maps_that_had_it(tmp_path):
     assert maps == [None, None, {0: "b"}, {3: "a"}]
     assert f"LUN 3 for {NODES}" in output
     assert "not added" not in output
+    assert output.count("has no LUN 0") == 1
 
 
 @pytest.mark.slow
