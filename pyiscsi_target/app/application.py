@@ -515,6 +515,7 @@ class Application:
             timeout_s=timeout_s,
             hint="send the signal again to stop without waiting for initiators",
         )
+        self._history.begin_stop()
         await self._rescues.finished()
         self._portals.close()
         await self._schedule.stop()

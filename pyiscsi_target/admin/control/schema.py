@@ -251,6 +251,9 @@ class StepReport(TypedDict):
     step: str
     """`last_write`, `disconnected`, `released`, `preempted`, `reserved` or `first_write`"""
     initiator: str
+    action: str | None
+    """the `action` of the step's `reservation_changed` event, or `unseen` for a restart of the
+    server after the old initiator had lost the disk; null for other steps"""
 
 
 _Ends = TypedDict("_Ends", {"from": str, "to": str | None})  # `from` is a Python keyword
@@ -267,16 +270,20 @@ class FailoverReport(_Ends):
     until both have written"""
     began: str | None
     """when the old initiator stopped using the disk; null if an earlier release recorded the
-    failover"""
+    failover, or a restart has hidden that time"""
     duration_s: float | None
     """the time from `began` to the takeover, which excludes idle time; null until then"""
     was_busy: bool
-    """whether the failover interrupted writes, so that `gap_s` is not idle time"""
+    """whether the failover interrupted writes, so that `gap_s` is not idle time; also true if
+    `began` is null"""
     is_estimate: bool
     """whether `began` is only when the old initiator's sessions fell silent, so that the true
     duration can be as long as `gap_s`"""
     is_move: bool
     """whether the old initiator released the disk itself"""
+    is_time_unknown: bool
+    """whether a restart of the server has hidden when the failover began or ended, so that `gap_s`
+    stays null"""
 
 
 @_open

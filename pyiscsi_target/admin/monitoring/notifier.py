@@ -4,6 +4,7 @@ Alerts that arrive within a few seconds share one notification, and at most one 
 so neither a node with many disks nor repeated denied logins cause a flood. A failed notification is
 retried with exponential backoff, only for the mailboxes or chats that have not received it.
 However often an alert ends and returns in the meantime, the last word on it is its current state.
+The history saves the `unresolved` alerts, so that this also holds across a restart.
 Deliveries run in threads with a timeout, so the server never waits for them.
 """
 
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from ...config.model import Config
@@ -116,6 +118,7 @@ class _Backlog:
 
     missed: dict[str, list[_Queue]]  # newest first
     failure: str
+    is_mended: bool = False  # a test has succeeded since, so the retry is only waiting for its turn
 
     def initiators(self) -> set[str]:
         queues = [queue for missed in self.missed.values() for queue in missed]
@@ -162,7 +165,10 @@ class Notifier:
         """Returns the short names of the given initiators, plus those that the web UI shows."""
         self.dismissed: set[tuple[str, str | None]] = set()
         """The kinds and subjects of just dismissed alerts, which are not reported as resolved."""
+        self.raised: list[Alert] = []
+        """The alerts that were sent or queued, even before a restart, and have not ended."""
         self._queue = _Queue()
+        self._sending = _Queue()  # what `_deliver` is sending now
         self._pending = asyncio.Event()
         self._backlogs: dict[str, _Backlog] = {}  # by recipient
         self._backoff_s: float | None = None
@@ -174,10 +180,14 @@ class Notifier:
         self._follow_config()
         names = self.recipients()
         begun = [alert for alert in begun if self._is_news(alert, names)]
+        ended = [*ended]
+        if begun or ended:
+            self.raised = _except(self.raised, {alert.key for alert in (*begun, *ended)})
         ended = [alert for alert in ended if self._is_news(alert, names)]
         self.dismissed.clear()
         if not names:
             return
+        self.raised += begun
         queue, last_run = self._queue, self.last_run
         if last_run:
             begun = [alert for alert in begun if not last_run.is_repeat(alert.kind)]
@@ -192,6 +202,14 @@ class Notifier:
                 queue.add_takeover(*ends, "all disks")
         if queue != _Queue() or (last_run and last_run.is_report_due()):
             self._pending.set()
+
+    def unresolved(self) -> list[Alert]:
+        """Return the alerts whose end a recipient would not learn if the server stopped now."""
+        queues = [self._queue, self._sending]
+        for backlog in self._backlogs.values():
+            queues += chain.from_iterable(backlog.missed.values())
+        alerts = chain(*(queue.ended for queue in queues), self.raised)
+        return [*{alert.key: alert for alert in alerts}.values()]
 
     def _is_news(self, alert: Alert, recipients: set[str]) -> bool:
         if (alert.kind, alert.subject) in self.dismissed:
@@ -228,6 +246,8 @@ class Notifier:
     def alerts(self, config_file: str) -> Iterator[Alert]:
         """Yield an alert for each recipient to which notifications cannot be delivered."""
         for name in sorted(self._backlogs.keys() & self.recipients()):
+            if self._backlogs[name].is_mended:
+                continue
             failure = self._backlogs[name].failure.removesuffix(".")
             if name == _PROGRAM:
                 text, remedy = "Notifications cannot be delivered", "Fix the on_problem program"
@@ -275,6 +295,7 @@ class Notifier:
     async def _deliver(self) -> None:
         await asyncio.sleep(COLLECT_S)
         queue, self._queue = self._queue, _Queue()
+        self._sending = queue
         if self.last_run is not None:
             kinds = {alert.kind for alert in queue.begun}
             report = partial(self.last_run.report, kinds, {alert.kind for alert in queue.ended})
@@ -287,6 +308,7 @@ class Notifier:
         missed = [backlog.initiators() for backlog in self._backlogs.values()]
         names = self.short_names(queue.initiators().union(*missed))
         await asyncio.gather(*(self._deliver_to(name, queue, names) for name in recipients))
+        self._sending = _Queue()
         self._backlogs = {
             name: backlog for name, backlog in self._backlogs.items() if name in recipients
         }
@@ -359,8 +381,7 @@ class Notifier:
                 " `pyiscsi-target notification add NAME`, or set on_problem under [server]"
             )
         status, output = await self._run_program(TEST)
-        if not status and _PROGRAM in self._backlogs:
-            self._pending.set()
+        self._tested(_PROGRAM, has_succeeded=not status)
         return {"status": status, "output": output}
 
     async def answer_test_notification(self, request: NotificationRequest) -> Json:
@@ -375,6 +396,12 @@ class Notifier:
                 f'notification "{request.name}" has changed; reload the config and try again'
             )
         failures = await self._send(request.name, {ALL: TEST})
-        if not failures and request.name in self._backlogs:
-            self._pending.set()
+        self._tested(request.name, has_succeeded=not failures)
         return {"failure": reason_of(failures) or None}
+
+    def _tested(self, name: str, *, has_succeeded: bool) -> None:
+        """Let a test end or renew the alert about a recipient's backlog. A success retries it."""
+        if name in self._backlogs:
+            self._backlogs[name] = replace(self._backlogs[name], is_mended=has_succeeded)
+            if has_succeeded:
+                self._pending.set()

@@ -13,9 +13,10 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
 
-from ...log import iso_time, log_event
+from ...disks.host_record import machine_boot_id
+from ...log import iso_time, log_event, never_raises
 from ...scsi.logical_unit import LogicalUnit
-from ...scsi.monitoring.failovers import Failover, Step, StepType
+from ...scsi.monitoring.failovers import RELEASED_S, Failover, LastUser, Step, StepType
 from ...scsi.monitoring.owner_activity import BUSY_S
 from ...util.os_errors import reason
 from ...util.remedy import Remedy
@@ -23,7 +24,7 @@ from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control.requests import CRASH
 from ..control.schema import Event
-from .alerts.alert import Alert
+from .alerts.alert import KINDS, Alert
 from .alerts.redundancy import Redundancy, parse_losses
 from .history.files import DAMAGE, read_records, write_records
 from .history.last_run import ADVICE, LastRun
@@ -45,17 +46,28 @@ _Failovers = dict[tuple[str, Step], Failover]  # by disk and takeover, oldest fi
 _log = logging.getLogger(__name__)
 
 
-def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, LastDelivery]]:
+@dataclass(slots=True)
+class _Saved:
+    """The content of the events file."""
+
+    events: list[Event] = field(default_factory=list)
+    failovers: _Failovers = field(default_factory=dict)
+    deliveries: dict[str, LastDelivery] = field(default_factory=dict)
+    users: dict[str, LastUser] = field(default_factory=dict)  # of the disks of running clusters
+    alerts: list[Alert] = field(default_factory=list)  # see `Notifier.unresolved`
+    boot_id: str = ""
+
+
+def _parse(records: Iterable[Any]) -> _Saved:
     """Decode the events file, skipping records of an unknown kind."""
-    events: list[Event] = []
-    failovers: _Failovers = {}
-    deliveries = {}
+    saved = _Saved()
+    failovers = saved.failovers
     for kind, value in records:
         if kind == "event":
             # Validate the time, event name, level and number, because other code relies on them.
             datetime.fromisoformat(value["time"])
             names = {"event": str(value["event"]), "level": str(value["level"])}
-            events.append({**value, **names, "number": int(value["number"])})
+            saved.events.append({**value, **names, "number": int(value["number"])})
         elif kind == "failover":
             disk, old, new, (first, *rest) = value
             steps = (Step(float(at), StepType(what), by) for at, what, by in (first, *rest))
@@ -71,9 +83,26 @@ def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, L
                 is_estimate=bool(value["is_estimate"]),
                 interrupts_writes=bool(value["interrupts_writes"]),
             )
+        elif kind == "failover_details" and failovers:
+            key, failover = failovers.popitem()
+            actions = zip(failover.steps, value["actions"], strict=True)
+            failovers[key] = replace(
+                failover,
+                steps=tuple(replace(step, action=action) for step, action in actions),
+                is_time_unknown=bool(value["is_time_unknown"]),
+            )
         elif kind == "delivery":
-            deliveries[value[0]] = LastDelivery(*value[1:])
-    return events, failovers, deliveries
+            saved.deliveries[value[0]] = LastDelivery(*value[1:])
+        elif kind == "disk_user":
+            saved.users[value[0]] = LastUser(str(value[1]), bool(value[2]))
+        elif kind == "boot_id":
+            saved.boot_id = str(value)
+        elif kind == "alert" and value[0] in KINDS:
+            name, text, *subject = (None if part is None else str(part) for part in value)
+            disk, initiator, cause = subject
+            alert = Alert(str(name), str(text), "", disk=disk, initiator=initiator, cause=cause)
+            saved.alerts.append(alert)
+    return saved
 
 
 def _with_beginning(failover: Failover, began_s: float) -> Failover:
@@ -101,6 +130,15 @@ def _failover_records(failovers: _Failovers) -> Iterator[object]:
                 "interrupts_writes": failover.interrupts_writes,
             }
             yield "failover_basis", basis
+        actions = [step.action for step in failover.steps]
+        yield "failover_details", {"actions": actions, "is_time_unknown": failover.is_time_unknown}
+
+
+def _alert_record(alert: Alert) -> object:
+    text = alert.text
+    if alert.kind == "notification_failed" and not alert.cause:
+        text = "Notifications cannot be delivered."  # `on_problem` may have printed a secret
+    return "alert", (alert.kind, text, alert.disk, alert.initiator, alert.cause)
 
 
 @dataclass(slots=True)
@@ -157,6 +195,8 @@ class History:
         self._last_run = notifier.last_run = LastRun(state_dir)
         self._failovers: _Failovers = {}
         self._newest: dict[str, Failover] = {}  # by disk: the last one that was collected
+        self._running_at_stop: set[str] = set()  # the disks that had hosts when the stop began
+        self._boot_id = ""
         self._files: list[_File] = []
 
     async def _read(self, name: str, parse: Callable[[list[Any]], T]) -> T:
@@ -170,11 +210,14 @@ class History:
 
     async def start(self) -> None:
         """Load the history, and report an unclean stop. The state directory must be locked."""
-        events, self._failovers, deliveries = await self._read(EVENTS_FILE, _parse)
+        saved = await self._read(EVENTS_FILE, _parse)
+        events, self._failovers = saved.events, saved.failovers
+        self._boot_id = await run_in_thread(machine_boot_id)
         samples = await self._read(GRAPHS_FILE, Samples.parse)
         self._redundancy.paths.losses = await self._read(PATHS_FILE, parse_losses)
         self._events.restore(events)
-        self._notifier.last_deliveries.update(deliveries)
+        self._notifier.last_deliveries.update(saved.deliveries)
+        self._notifier.raised = saved.alerts
         times_s = [sample.time_s for _, sample in samples]
         if events:
             times_s.append(datetime.fromisoformat(str(events[-1]["time"])).timestamp())
@@ -184,6 +227,15 @@ class History:
         )
         if last_s is not None:
             log_event(_log, logging.WARNING, "unclean_stop", last_activity=iso_time(last_s))
+        # After a long outage of the whole machine, as in a power failure, the cluster starts anew.
+        is_recent = time.time() - max(times_s, default=0.0) <= RELEASED_S
+        has_crashed = last_s is not None
+        if is_recent or saved.boot_id == self._boot_id:
+            for disk in saved.users.keys() & self._units.keys():
+                unit = self._units[disk]
+                unit.monitor.failover_watch.resume(
+                    saved.users[disk], unit.reservations, time.monotonic(), after_crash=has_crashed
+                )
         now = asyncio.get_running_loop().time
         self.samples = Samples(self._units, now())
         self.samples.restore(samples, time.time())
@@ -213,6 +265,12 @@ class History:
             await periodically(save, EVENTS_S)
         finally:
             self._collect_failovers()  # the disks are about to be closed
+
+    @never_raises
+    def begin_stop(self) -> None:
+        """Note which clusters are running, because the stop is about to disconnect their hosts."""
+        units = self._units.items()
+        self._running_at_stop = {disk for disk, unit in units if not unit.monitor.is_off}
 
     async def stop(self) -> None:
         """Save everything, and record a clean stop. Call this while the directory is locked."""
@@ -252,15 +310,46 @@ class History:
             disk: failover for disk, failover in self._newest.items() if disk in self._units
         }
 
+    def _last_users(self) -> dict[str, LastUser]:
+        """Return what the next server needs to recognize the failovers of running clusters."""
+        users = {}
+        now_s = time.monotonic()
+        for disk, unit in self._units.items():
+            watch = unit.monitor.failover_watch
+            user = watch.last_user(unit.reservations, now_s)
+            is_running = disk in self._running_at_stop or not unit.monitor.is_off
+            if user is not None and (is_running or watch.expects(user.host, now_s)):
+                users[disk] = user
+        return users
+
+    def _awaiting_write(self) -> _Failovers:
+        """Return the failovers whose time is unknown if the server stops now, marked as such."""
+        now_s = time.time()
+        return {
+            key: replace(failover, is_time_unknown=True)
+            for key, failover in self._failovers.items()
+            if failover.awaits_write(now_s)
+        }
+
     def _version(self) -> object:
-        return self._events.last_important, {**self._newest}, {**self._notifier.last_deliveries}
+        # Strangers must not cause writes, so a denied login is saved only along with other changes.
+        alerts = {alert.key for alert in self._notifier.unresolved()}
+        return (
+            self._events.last_important,
+            {**self._newest},
+            self._awaiting_write(),
+            self._last_users(),
+            {**self._notifier.last_deliveries},
+            {key for key in alerts if key.kind != "initiator_refused"},
+        )
 
     def _snapshot(self) -> Iterable[object]:
+        deliveries = self._notifier.last_deliveries.items()
         return chain(
             (("event", event) for event in self._events.important()),
-            _failover_records({**self._failovers}),
-            [
-                ("delivery", (name, *delivery))
-                for name, delivery in self._notifier.last_deliveries.items()
-            ],
+            _failover_records({**self._failovers, **self._awaiting_write()}),
+            [("delivery", (name, *delivery)) for name, delivery in deliveries],
+            [("disk_user", (disk, *user)) for disk, user in self._last_users().items()],
+            [("boot_id", self._boot_id)],
+            [_alert_record(alert) for alert in self._notifier.unresolved()],
         )

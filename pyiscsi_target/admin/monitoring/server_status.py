@@ -98,7 +98,7 @@ class ServerStatus:
         self._snapshot_jobs = snapshot_jobs
         self._logged = LoggedAlerts()
         alerts.add(self._logged.find)
-        self._alert_log = AlertLog(self._is_off)
+        self._alert_log = AlertLog(self._is_off, inherited=alerts.notifier.unresolved())
         self._redundancy = redundancy
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         # The number of the last event that was passed to the notifier.
@@ -375,7 +375,12 @@ def _describe(failover: Failover, disk: str) -> FailoverReport:
         "from": failover.old,
         "to": failover.new,
         "steps": [
-            {"time": iso_time(step.time_s), "step": step.type, "initiator": step.initiator}
+            {
+                "time": iso_time(step.time_s),
+                "step": step.type,
+                "initiator": step.initiator,
+                "action": step.action,
+            }
             for step in failover.steps
         ],
         "gap_s": failover.gap_s,
@@ -384,6 +389,7 @@ def _describe(failover: Failover, disk: str) -> FailoverReport:
         "was_busy": failover.was_busy(time.time()),
         "is_estimate": failover.is_estimate,
         "is_move": failover.is_move,
+        "is_time_unknown": failover.is_time_unknown,
     }
 
 

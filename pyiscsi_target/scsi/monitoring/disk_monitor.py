@@ -25,6 +25,7 @@ _TWO_WRITERS = (
     " which node writes, set multi_writer = true for the disk"
 )
 _RESERVING = (ServiceAction.RESERVE, ServiceAction.PREEMPT, ServiceAction.PREEMPT_AND_ABORT)
+_MAY_END_RESERVATION = ("unregister", "clear", "preempt", "preempt_and_abort", "purge")
 
 
 class DiskMonitor:
@@ -59,7 +60,7 @@ class DiskMonitor:
     @never_raises
     def connecting(self, nexus: Nexus, state: State) -> None:
         """Record a nexus that is about to be attached."""
-        if self.is_off:
+        if self.is_off and not self.failover_watch.expects(nexus.initiator_name, monotonic()):
             self.failover_watch.reset()
         if not nexus.is_validator:
             self.failover_watch.connected(nexus.initiator_name, state, monotonic())
@@ -160,6 +161,7 @@ class DiskMonitor:
             "reservation_changed",
             disk=self._name,
             action=action,
+            effect=_side_effect(action, before, now),
             by=by,
             removed=", ".join(lost) or None,
             holder=now.holder_name,
@@ -169,9 +171,11 @@ class DiskMonitor:
         if is_validator:
             self.failover_watch.reset()
         else:
-            self._notice_change(before, now, by, lost)
+            self._notice_change(before, now, action, by, lost)
 
-    def _notice_change(self, before: State, now: State, by: str, preempted: list[str]) -> None:
+    def _notice_change(
+        self, before: State, now: State, action: str, by: str, preempted: list[str]
+    ) -> None:
         """Update what is reported about the hosts after a reservation change."""
         watch = self.failover_watch
         nexuses = [nexus for nexus in self._attentions.nexuses if not nexus.is_validator]
@@ -179,7 +183,7 @@ class DiskMonitor:
         sessions = [
             _times_of(session, now_s) for session in nexuses if session.initiator_name == watch.user
         ]
-        watch.reservations_changed(before, now, by, now_s, sessions)
+        watch.reservations_changed(before, now, by, now_s, sessions, action)
         self.writing_hosts.last = None  # the next write tells who uses the disk now
         if now.reservation is not None:
             self.writing_hosts.reserved()
@@ -187,6 +191,15 @@ class DiskMonitor:
             if nexus.initiator_name in preempted and nexus.transport is not None:
                 # Ping the preempted host, because a host is usually preempted when it has failed.
                 nexus.transport.probe()
+
+
+def _side_effect(action: str, before: State, now: State) -> str | None:
+    """Return what a reservation change has done that the name of its action does not tell."""
+    if action == "register" and now.registrations.keys() == before.registrations.keys():
+        return "key_changed"
+    if action in _MAY_END_RESERVATION and now.reservation != before.reservation:
+        return "released" if now.reservation is None else "reserved"
+    return None
 
 
 def _times_of(nexus: Nexus, now_s: float) -> SessionTimes:

@@ -12,16 +12,21 @@ reservation change, so that idle time does not count. The time without writes is
 
 Only a reservation change starts a failover. Hosts that merely alternate writes, as with a cluster
 file system, do not cause one. Neither does a cluster that starts after all of its nodes were off,
-or a cluster validation, which passes a reservation around quickly without writing.
+or a cluster validation, which passes a reservation around quickly without writing. A
+validation keeps its connections, so a holder that loses its own has failed, however new it was.
+
+A failover can span a restart of the server, which then hides its time. The history saves only who
+was using the disk (`last_user`), and passes that to `resume` at the next start.
 """
 
 import logging
 import time
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, StrEnum, auto
-from typing import Any
+from math import inf
+from typing import Any, NamedTuple
 
 from ...log import log_event
 from ..reservations import State
@@ -35,6 +40,9 @@ STEPS_MAX = 20
 RESUMES_S = 60.0
 RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
 HELD_S = 30.0  # a new holder that has not written counts as using the disk after this time
+# Hosts that kept running while the server restarted log in again within this time.
+RECONNECT_S = 60.0
+UNSEEN = "unseen"  # the action of the step that stands for those before a restart
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +58,13 @@ class StepType(StrEnum):
     FIRST_WRITE = "first_write"  # by the new host
 
 
+class LastUser(NamedTuple):
+    """The host that was using a disk when the server stopped."""
+
+    host: str
+    has_lost_disk: bool
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
     """An action of an initiator. `time_s` is Unix time."""
@@ -57,6 +72,8 @@ class Step:
     time_s: float
     type: StepType
     initiator: str
+    action: str | None = field(default=None, compare=False)
+    """The `action` of the reservation change, as in the log. Earlier releases did not record it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +86,13 @@ class Failover:
     steps: tuple[Step, ...]
     """The events, in order. LAST_WRITE and FIRST_WRITE are omitted if the old host never wrote."""
     began_s: float | None = None
-    """The Unix time at which the old host stopped. Earlier releases did not record it."""
+    """The Unix time at which the old host stopped, or None if that was not recorded."""
     is_estimate: bool = False
     """Whether `began_s` is estimated, from when the old host's sessions fell silent."""
     interrupts_writes: bool = True
     """Whether the old host was writing continuously until it stopped."""
+    is_time_unknown: bool = False
+    """Whether a restart of the server has hidden when the failover began or ended."""
 
     @property
     def takeover(self) -> Step:
@@ -105,11 +124,15 @@ class Failover:
                 return step.type is StepType.RELEASED
         return False
 
+    def awaits_write(self, now_s: float) -> bool:
+        """Return whether only the new host's first write is missing to measure the failover."""
+        return self.gap_s is None and self.was_busy(now_s) and not self.is_time_unknown
+
     def was_busy(self, now_s: float) -> bool:
         """Return whether the failover has interrupted writes, so that `gap_s` is not idle time."""
         if not self.interrupts_writes:
             return False
-        if self.began_s is None or self.new is None:
+        if self.began_s is None or self.new is None or self.is_time_unknown:
             return True
         last = self.steps[-1]
         resumed_s = last.time_s if last.type is StepType.FIRST_WRITE else now_s
@@ -122,7 +145,7 @@ class _Phase(Enum):
     UNUSED        -> NEW           a host reserves the disk
     UNUSED        -> IN_USE        the holder logs in, or the last writer reserves the disk
     NEW           -> IN_USE        `HELD_S` has passed
-    IN_USE        -> DISCONNECTED  the user's last session closes
+    NEW, IN_USE   -> DISCONNECTED  the user's last session closes, or the server restarts
     IN_USE        -> LOST          the user releases the disk, or is preempted
     DISCONNECTED  -> IN_USE        the user logs in
     DISCONNECTED  -> LOST          the user is preempted
@@ -155,10 +178,13 @@ class FailoverWatch:
         "_activity",
         "_awaits_write",
         "_disk",
+        "_expects_until_s",
         "_offset_s",
         "_pending",
         "_phase",
+        "_resumed_s",
         "_since_s",
+        "_suspected",
         "_writer",
         "last_write_s",
         "past",
@@ -178,13 +204,53 @@ class FailoverWatch:
         self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
         self._awaits_write = False  # the latest failover still needs its FIRST_WRITE step
         self._offset_s = 0.0  # Unix time minus monotonic time, at the newest failover's takeover
+        # The preemption of a NEW user. It becomes a failover if that host loses its connection.
+        self._suspected: Failover | None = None
+        self._resumed_s = -inf  # when `resume` took over the user from the previous server
+        self._expects_until_s = -inf
 
     def reset(self) -> None:
         """Forget who uses the disk, so that its next user does not count as taking it over."""
         self.user = None
         self._phase = _Phase.UNUSED
         self._pending = None
+        self._suspected = None
         self._awaits_write = False
+
+    def last_user(self, state: State, now_s: float) -> LastUser | None:
+        """Return what `resume` needs after a restart, or None if the disk cannot fail over."""
+        self._advance(now_s)
+        if self._pending is not None:
+            return LastUser(self._pending.old, self._phase is _Phase.LOST)
+        holder = _holder(state)
+        return LastUser(holder, False) if self.user and holder else None
+
+    def resume(self, last: LastUser, state: State, time_s: float, *, after_crash: bool) -> None:
+        """Continue from the `last_user` of the previous server."""
+        holder, rights = _holder(state), _rights(state, last.host)
+        # A crash can leave a preemption unsaved. After a clean stop, the operator removed the host.
+        is_fenced = after_crash and rights is _Rights.NOTHING and holder is not None
+        is_lost = is_fenced or (last.has_lost_disk and rights is not _Rights.RESERVED)
+        if not is_lost and (rights is _Rights.NOTHING or state.reservation is None):
+            return
+        self._give_to(last.host, time_s, is_proven=True)
+        self._pending = Failover(last.host, None, (), is_time_unknown=True)
+        self._phase = _Phase.LOST if is_lost else _Phase.DISCONNECTED
+        self._resumed_s = time_s
+        self._expects_until_s = time_s + RECONNECT_S
+        if is_lost:
+            self._add(Step(time_s, StepType.DISCONNECTED, last.host, UNSEEN))
+            if holder is not None and _writers(state) - {last.host} == {holder}:
+                self._complete(holder)
+
+    def expects(self, host: str, now_s: float) -> bool:
+        """Return whether a host that finds no other one connected continues a running cluster.
+
+        It does if the server has just restarted, or if it has taken over and not written yet.
+        """
+        if self._awaits_write and host == self.user:
+            return True
+        return now_s < self._expects_until_s
 
     def sample_writes(self) -> None:
         """Pass the time of the most recent write on to the `OwnerActivity`.
@@ -220,6 +286,7 @@ class FailoverWatch:
 
     def connected(self, host: str, state: State, time_s: float) -> None:
         """Record a host's new session. If the host still owns the disk, no failover has begun."""
+        self._expects_until_s = -inf
         if self._phase is _Phase.UNUSED and host == _holder(state):
             self._give_to(host, time_s, is_proven=True)
         elif self._phase is _Phase.DISCONNECTED and host == self.user:
@@ -229,18 +296,35 @@ class FailoverWatch:
         self, host: str, session: SessionTimes, time_s: float, *, was_last: bool
     ) -> None:
         """Record that one of a host's sessions has closed."""
+        if was_last:
+            self._confirm_failure(host, session)
         if host != self.user:
             return
         self._advance(time_s)
         self.sample_writes()
         self._activity.closed(session)
-        if was_last and self._phase is _Phase.IN_USE:
+        if was_last and self._phase in (_Phase.NEW, _Phase.IN_USE):
             self._begin(self._activity.failure(()))
             self._add(Step(time_s, StepType.DISCONNECTED, host))
             self._phase = _Phase.DISCONNECTED
 
+    def _confirm_failure(self, host: str, session: SessionTimes) -> None:
+        """Record the suspected failover if its old host has not outlived the takeover for long."""
+        suspected = self._suspected
+        if suspected is None or host != suspected.old:
+            return
+        self._suspected = None
+        if session.heard_s - suspected.takeover.time_s < HELD_S:
+            self._record(suspected)
+
     def reservations_changed(
-        self, before: State, after: State, by: str, time_s: float, sessions: list[SessionTimes]
+        self,
+        before: State,
+        after: State,
+        by: str,
+        time_s: float,
+        sessions: list[SessionTimes],
+        action: str | None = None,
     ) -> None:
         """Record a reservation change by the initiator `by`.
 
@@ -250,16 +334,26 @@ class FailoverWatch:
         user, holder = self.user, _holder(after)
         is_unreserved = before.reservation is None and self._phase is not _Phase.LOST
         if user is None or is_unreserved or self._phase is _Phase.NEW:
-            if holder != _holder(before):
-                self._give_to(holder, time_s, is_proven=holder == self._writer)
+            if holder == _holder(before):
+                return
+            suspected = None
+            if user is not None and by == holder and not is_unreserved:
+                # The sessions of a host that has lost power stay open for a while.
+                stop = self._activity.failure(sessions)
+                steps = (Step(time_s, StepType.PREEMPTED, by, action),)
+                suspected = Failover(
+                    user, by, steps, stop.time_s, stop.is_estimate, interrupts_writes=False
+                )
+            self._give_to(holder, time_s, is_proven=holder == self._writer)
+            self._suspected = suspected
             return
         had, has = _rights(before, user), _rights(after, user)
         if has < had:
-            self._lose(by, time_s, sessions)
+            self._lose(by, time_s, sessions, action)
         elif has > had and has is _Rights.RESERVED:
             self._continue()  # the user has regained the disk
         elif self._phase is _Phase.LOST and holder not in (None, _holder(before)):
-            self._add(Step(time_s, StepType.RESERVED, by))
+            self._add(Step(time_s, StepType.RESERVED, by, action))
         if self._phase is _Phase.LOST and by == holder and _writers(after) - {user} == {by}:
             self._complete(by)
 
@@ -272,6 +366,8 @@ class FailoverWatch:
         holder = _holder(state)
         if self._pending is None or holder is None:
             return None
+        if not any(step.time_s > self._resumed_s for step in self._pending.steps):
+            return None  # after a restart, the hosts reconnect in any order
         expected = _Phase.DISCONNECTED if holder == self.user else _Phase.LOST
         others = {device_name(port) for port, _ in state.registrations} - {self.user}
         if self._phase is not expected or others.isdisjoint(connected):
@@ -282,9 +378,10 @@ class FailoverWatch:
         """Change the phase if it has timed out, after `HELD_S` or `RELEASED_S`."""
         if self._phase is _Phase.NEW and now_s - self._since_s >= HELD_S:
             self._phase = _Phase.IN_USE
-        if self._pending is not None:
+        if self._phase is _Phase.LOST and self._pending is not None:
             last = self._pending.steps[-1]
-            if last.type is StepType.RELEASED and now_s - last.time_s > RELEASED_S:
+            may_be_offline = last.type is StepType.RELEASED or last.action == UNSEEN
+            if may_be_offline and now_s - last.time_s > RELEASED_S:
                 self.reset()
 
     def _give_to(self, host: str | None, time_s: float, *, is_proven: bool) -> None:
@@ -304,17 +401,23 @@ class FailoverWatch:
         self._phase = _Phase.IN_USE
         self._pending = None
 
-    def _lose(self, by: str, time_s: float, sessions: list[SessionTimes]) -> None:
+    def _lose(
+        self, by: str, time_s: float, sessions: list[SessionTimes], action: str | None
+    ) -> None:
         is_release = by == self.user
         if self._phase is _Phase.IN_USE:
             self.sample_writes()
             activity = self._activity
             self._begin(activity.release(time_s) if is_release else activity.failure(sessions))
-        self._add(Step(time_s, StepType.RELEASED if is_release else StepType.PREEMPTED, by))
+        step_type = StepType.RELEASED if is_release else StepType.PREEMPTED
+        self._add(Step(time_s, step_type, by, action))
         self._phase = _Phase.LOST
 
     def _begin(self, stop: Stop) -> None:
         assert self.user is not None
+        if stop.time_s <= self._resumed_s:  # the host has not used the disk since the restart
+            self._pending = Failover(self.user, None, (), is_time_unknown=True)
+            return
         steps: tuple[Step, ...] = ()
         if self._writer == self.user:
             steps = (Step(self.last_write_s, StepType.LAST_WRITE, self.user),)
@@ -332,14 +435,17 @@ class FailoverWatch:
 
     def _complete(self, new: str) -> None:
         assert self._pending is not None
-        self._offset_s = time.time() - time.monotonic()
-        failover = _shifted(replace(self._pending, new=new), self._offset_s)
-        self.past.append(failover)
+        failover = replace(self._pending, new=new)
         was_written = failover.steps[0].type is StepType.LAST_WRITE
-        self._give_to(new, self._pending.takeover.time_s, is_proven=was_written)
-        self._awaits_write = was_written
+        self._give_to(new, failover.takeover.time_s, is_proven=was_written)
+        self._awaits_write = was_written and not failover.is_time_unknown
         self._writer = None
-        self._log_newest("takeover", failover.takeover.time_s)
+        self._record(failover)
+
+    def _record(self, failover: Failover) -> None:
+        self._offset_s = time.time() - time.monotonic()
+        self.past.append(_shifted(failover, self._offset_s))
+        self._log_newest("takeover", self.past[-1].takeover.time_s)
 
     def _log_newest(self, event: str, now_s: float) -> None:
         failover = self.past[-1]
@@ -359,9 +465,10 @@ class FailoverWatch:
 
 
 def _shifted(failover: Failover, offset_s: float) -> Failover:
-    assert failover.began_s is not None
+    """Return a failover with an offset added to its times, to convert them to another clock."""
     steps = tuple(replace(step, time_s=step.time_s + offset_s) for step in failover.steps)
-    return replace(failover, steps=steps, began_s=failover.began_s + offset_s)
+    began_s = None if failover.began_s is None else failover.began_s + offset_s
+    return replace(failover, steps=steps, began_s=began_s)
 
 
 class _Rights(IntEnum):

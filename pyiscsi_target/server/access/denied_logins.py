@@ -160,11 +160,20 @@ class DeniedLogins:
     def config_changed(self, before: Config, after: Config) -> None:
         """Remove the entries that a config change may have resolved.
 
-        Entries that can be checked against the config (`_CHECKED`) are kept.
+        Entries that can be checked against the config (`_CHECKED`) are kept, unless their target
+        has been created or removed, which changes the reason. A retry then records the new one.
         """
         for key, login in list(self._logins.items()):
             target = normalise(login.target)
             is_same_target = before.targets.get(target) == after.targets.get(target)
             is_checked = login.initiator and login.status in _CHECKED
-            if not (is_checked or (is_same_target and before.server == after.server)):
+            is_outdated = _exists(target, before) != _exists(target, after)
+            if is_outdated or not (
+                is_checked or (is_same_target and before.server == after.server)
+            ):
                 del self._logins[key]
+
+
+def _exists(target: str, config: Config) -> bool:
+    """Return whether a target exists, or for a discovery, whether any does."""
+    return bool(config.targets) if target == NO_TARGET else target in config.targets

@@ -89,8 +89,7 @@ def test_failover_that_df433d95_recorded_keeps_its_figures(began_s, was_busy):
     old, new = NAMES
     steps = [[100.0, "last_write", old], [107.0, "preempted", new], [109.0, "first_write", new]]
     records = [("failover", ["disk", old, new, steps]), ("failover_began", began_s)]
-    _, failovers, _ = recorder._parse(records)
-    (failover,) = failovers.values()
+    (failover,) = recorder._parse(records).failovers.values()
     assert (failover.duration_s, failover.gap_s) == (107 - began_s, 9)
     assert (failover.was_busy(200.0), failover.is_estimate) == (was_busy, False)
 

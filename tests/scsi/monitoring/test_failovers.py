@@ -218,6 +218,87 @@ def test_passing_a_reservation_around_without_writing_is_not_a_failover():
     assert disk.past == []
 
 
+def test_new_holder_that_loses_its_connection_fails_over_without_having_written():
+    disk = Disk("b", hosts="ab")
+    disk.reserve_out("b", ServiceAction.RELEASE)
+    disk.reserve_out("a", ServiceAction.RESERVE)
+    disk.disconnect("a")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    assert disk.past == ["a>b None: disconnected a, preempted b"]
+
+
+@pytest.mark.parametrize(
+    ("later_s", "silent_s", "has_failed"),
+    [(0, 0, True), (HELD_S, HELD_S, True), (HELD_S, 0, False)],
+)
+def test_preempted_new_holder_has_failed_if_its_connection_ends_soon(later_s, silent_s, has_failed):
+    disk = Disk("b", hosts="ab")
+    disk.reserve_out("b", ServiceAction.RELEASE)
+    disk.reserve_out("a", ServiceAction.RESERVE)
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    assert disk.past == []
+    disk.now_s += later_s
+    disk.silent_s = silent_s
+    disk.disconnect("a")
+    assert disk.past == (["a>b None: preempted b"] if has_failed else [])
+
+
+@pytest.mark.parametrize("after_crash", [False, True])
+def test_reservations_that_change_while_the_server_is_stopped_are_no_failover(after_crash):
+    """After a crash, however, it was the hosts that changed them."""
+    disk = Disk("a", hosts="ab")
+    disk.write("a")
+    saved = disk.watch.last_user(disk.state, disk.now_s)
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    disk.watch = FailoverWatch("disk")
+    disk.watch.resume(saved, disk.state, disk.now_s, after_crash=after_crash)
+    disk.write("b")
+    assert disk.past == (["a>b None: disconnected a"] if after_crash else [])
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc"])
+def test_disk_that_was_released_before_a_restart_is_taken_over_after_it(hosts):
+    disk = Disk("a", hosts=hosts)
+    disk.write("a")
+    disk.reserve_out("a", ServiceAction.RELEASE)
+    saved = disk.watch.last_user(disk.state, disk.now_s)
+    disk.watch = FailoverWatch("disk")
+    disk.watch.resume(saved, disk.state, disk.now_s, after_crash=False)
+    disk.reserve_out("b", ServiceAction.RESERVE)
+    disk.write("b")
+    assert disk.past == ["a>b None: disconnected a, reserved b"]
+
+
+def test_first_write_is_recorded_even_if_the_only_host_has_reconnected():
+    lu = make_disk()
+    disk = Disk("a", hosts="ab")
+    disk.watch = lu.monitor.failover_watch
+    disk.write("a")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    disk.disconnect("b")
+    lu.monitor.connecting(make_nexus("b"), disk.state)
+    disk.write("b")
+    assert disk.past == ["a>b 3.0: last_write a, preempted b, first_write b"]
+
+
+def test_log_has_the_effects_that_the_action_does_not_tell(caplog):
+    caplog.set_level(logging.INFO)
+    lu = make_disk()
+    for host, action, key, action_key, effect in [
+        ("a", ServiceAction.REGISTER, 0, 9, None),
+        ("a", ServiceAction.REGISTER, 9, 1, "key_changed"),
+        ("a", ServiceAction.RESERVE, 1, 0, None),
+        ("b", ServiceAction.REGISTER, 0, 2, None),
+        ("b", ServiceAction.REGISTER, 2, 0, None),
+        ("b", ServiceAction.REGISTER, 0, 2, None),
+        ("b", ServiceAction.PREEMPT, 2, 1, "reserved"),
+        ("b", ServiceAction.REGISTER, 2, 0, "released"),
+    ]:
+        request = Request(action, scope_and_type=5, key=key, action_key=action_key)
+        asyncio.run(lu.change_reservations(task_for(make_nexus(host), "5f"), request))
+        assert caplog.records[-1].event_fields.get("effect") == effect
+
+
 def test_only_the_first_loss_decides_whether_the_disk_was_moved():
     moved, failed = Disk("a"), Disk("a")
     for disk in (moved, failed):

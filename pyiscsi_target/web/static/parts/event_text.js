@@ -109,12 +109,10 @@ const SENTENCES = {
     REQUESTS[request]?.(initiator ? who : "all initiators") ?? `The request "${request}" was carried out`,
   reloaded: () => "The configuration was reloaded",
   replaced: () => "The server is stopping, because another server has taken over",
-  reservation_changed: ({ disk, action, by, removed, holder }) => {
+  reservation_changed: ({ disk, action, effect, by, removed, holder }) => {
     const who = by === "operator" ? "An administrator" : nameOf(by);
-    if (action === "restore") return `${who} restored the reservations of disk "${disk}"`;
-    if (removed) return `${who} removed the registration of ${names(removed)} from disk "${disk}"`;
-    if (/^register/i.test(action)) return `${who} updated its registration key on disk "${disk}"`;
-    return holder === by ? `${who} reserved disk "${disk}"` : `${who} released disk "${disk}"`;
+    const change = RESERVATION_CHANGES[action]?.({ effect, removed, holder }) ?? "changed the reservations of";
+    return `${who} ${change} disk "${disk}"${RESERVATION_EFFECTS[effect] ?? ""}`;
   },
   reservations_lost: ({ disk }) => `The reservations of disk "${disk}" are lost`,
   reservations_not_saved: ({ disk }) => `A reservation change on disk "${disk}" could not be saved`,
@@ -152,6 +150,22 @@ const SENTENCES = {
     `${by === "operator" ? "An administrator" : nameOf(by)} ${change} the write cache of disk "${disk}"`,
   write_cache_not_saved: ({ disk }) => `A change to the write cache of disk "${disk}" could not be saved`,
 };
+const removal = ({ removed }) => (removed ? `removed the registration of ${names(removed)} from` : "preempted its own key on");
+// One row for each action of `reservation_changed`: the words between the initiator and the disk.
+const RESERVATION_CHANGES = {
+  register: ({ effect }) => (effect === "key_changed" ? "changed its key on" : "registered a key on"),
+  unregister: () => "unregistered a key from",
+  reserve: () => "reserved",
+  release: () => "released",
+  clear: () => "cleared all registrations of",
+  preempt: removal,
+  preempt_and_abort: removal,
+  register_and_move: ({ holder }) => `gave ${nameOf(holder)} the reservation of`,
+  replace_lost_reservation: () => "replaced the lost reservations of",
+  purge: removal,
+  restore: () => "restored the reservations of",
+};
+const RESERVATION_EFFECTS = { released: ", which released the reservation", reserved: ", and now holds the reservation" };
 const REQUESTS = {
   backup: () => "A backup was started",
   corrupt: (who) => `Digest errors were injected for ${who}`,
