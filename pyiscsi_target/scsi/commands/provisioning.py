@@ -5,6 +5,7 @@ writing them cannot fail because the medium is full. Not every store supports th
 """
 
 import struct
+from typing import cast
 
 from construct import Int16ub, Int32ub, Int64ub, Padding, Struct
 
@@ -16,6 +17,7 @@ from ..sense import invalid_parameter_field, parameter_list_length_error, retry_
 from ..task import Outcome, Result, Task
 from .admission import check_state
 from .read_write import flush, is_durable, lba_out_of_range, parts_of
+from .row import CommandRow
 
 ANCHOR = 0x01  # a bit in byte 1 of UNMAP's CDB
 _ANCHOR_PART_BYTES = 1 << 27  # the command can be aborted between two parts
@@ -117,7 +119,7 @@ async def _wait_for_next_part(lu: LogicalUnit, task: Task) -> None:
     size = lu.block_size, lu.block_count
     lu.tasks.queue(task)
     await lu.tasks.wait_for_room(task, _UNMAP_PART_BYTES)
-    check_state(lu, task, task.row)
+    check_state(lu, task, cast(CommandRow, task.row))
     if size != (lu.block_size, lu.block_count):
         raise retry_command()
 
