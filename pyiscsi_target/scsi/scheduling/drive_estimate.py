@@ -78,6 +78,7 @@ class DriveEstimate:
         self._on_change = on_change
         self._syncing: Batch | None = None  # the batch of the running sync, unless it is empty
         self._sync_began_s = 0.0
+        self._repeats_probe = False
         self._start_over()
         self._set_limits()
 
@@ -156,6 +157,10 @@ class DriveEstimate:
         # Another served disk's batch is no fixed cost. Each disk would otherwise enlarge its
         # batches because the other one has, and commits would wait for both.
         was_alone = not drive.running_syncs and drive.synced_at_s <= self._sync_began_s
+        begins_enlarging = self._target_s() == SYNC_S < FIXED_COST_FACTOR * fixed_cost_s
+        self._repeats_probe = was_alone and begins_enlarging and not self._repeats_probe
+        if self._repeats_probe:  # the first one may have met a stall
+            return
         if was_alone or fixed_cost_s < drive.fixed_cost_s:
             drive.fixed_cost_s = fixed_cost_s
         self._batches_until_probe = PROBE_INTERVAL

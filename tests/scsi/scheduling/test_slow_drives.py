@@ -125,6 +125,17 @@ async def test_drive_that_is_merely_slow_keeps_short_syncs(disk):
     assert max(drive.syncs_s) < 1
 
 
+async def test_stall_during_a_probe_does_not_enlarge_the_batches(disk):
+    await disk.fill()
+    disk.write()
+    await disk.end_sync()
+    assert disk.file.running_sync[1] == MIB
+    await disk.end_sync(2.0)
+    drive = Drive(disk)
+    await drive.run([disk.write] * 300)
+    assert max(drive.syncs_s) < 1
+
+
 async def test_two_busy_disks_do_not_take_each_other_for_a_fixed_cost(make_disk):
     first, second = make_disk(), make_disk()
     drive = Drive(first, second, fixed_s=0.01)
