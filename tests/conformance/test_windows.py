@@ -130,11 +130,12 @@ CD_COMMANDS = (
 LAST_READ_OF_BLOCK_0 = 260  # the frame
 LAST_READ_CAPACITY = Recorded(77520, 5, 0xC1, 8, "25 00 00000000 00 0000 00")
 
-# The sizes are those in the captures. The disk capture has no LUN 0.
+# The sizes are those in the captures. The disk capture has no LUN 0. A low-space warning would
+# arrive at a random moment, and could use up the only retry of a READ CAPACITY.
 DISKS = {
-    "large": {"path": "large.img", "size": 3 * 1024 * GIB},
+    "large": {"path": "large.img", "size": 3 * 1024 * GIB, "space_warning": 0},
     "small": {"path": "small.vhd", "size": GIB},
-    "largest": {"path": "largest.vhdx", "size": 10 * 1024 * GIB},
+    "largest": {"path": "largest.vhdx", "size": 10 * 1024 * GIB, "space_warning": 0},
 }
 LUNS = {2: "large", 5: "small", 6: "largest"}
 DISC_BLOCKS = 325_927
