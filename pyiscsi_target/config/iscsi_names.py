@@ -7,6 +7,7 @@ import unicodedata
 MAX_NAME_BYTES = 223  # in UTF-8 (RFC 7143 section 4.2.7.2)
 
 EXAMPLE_IQN = "iqn.2026-11.lab.example:host"
+QEMU_IQN = "iqn.2008-11.org.linux-kvm"  # the default initiator name of every QEMU
 PREFIXES = ("iqn.", "eui.", "naa.")
 
 # Wildcards are excluded, so that a name is never mistaken for a pattern.

@@ -134,6 +134,10 @@ def connect(directory: Path, timeout_s: float) -> Iterator[socket.socket]:
                 connection.connect(path)
             except BlockingIOError:  # the backlog is full
                 raise TimeoutError from None
+            except PermissionError:
+                if is_unlocked(directory):  # the socket of an earlier server that ran under sudo
+                    raise ConnectionRefusedError from None
+                raise
             yield connection
         return
     port, client, server = _read_file(folder / FOLDER_NAME / FILE_NAME)

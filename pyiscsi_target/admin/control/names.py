@@ -48,7 +48,12 @@ _RANDOM = re.compile(r"([0-9a-f]+:)?[0-9a-f]{6,}")
 _MAX_DERIVED = 64  # characters of an IQN that come from a descriptive name
 _LABEL = "[a-z0-9](?:[a-z0-9-]*[a-z0-9])?"
 _DNS_NAME = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
-_NOT_HOST_NAMES = ("all", "any", "everyone", "everybody", "localhost")
+_NOT_HOST_NAMES = ("all", "any", "everyone", "everybody")
+_OWN_HOST_NAMES = ("me", "localhost")
+_NAME_AT_ADDRESS = (
+    "would allow the name or the address; to require both, give `allow` the single argument"
+    " 'NAME at ADDRESS', or edit the config"
+)
 _FILE_SUFFIXES = IMAGE_SUFFIXES | {".bak", ".cnf", ".ini", ".json", ".txt", ".yaml", ".yml"}
 _ADDRESS_TYPO = re.compile(r"\d+\..*|.*\.\d+\.\d+\.[a-z]")  # a computer name is never a number
 _IQN_TYPO = re.compile(r"[a-z]{2,4}[.-]?\d{4}-\d\d\..*")
@@ -168,6 +173,10 @@ def expand_initiator(text: str, known: Collection[str] = ()) -> str:
         return name
     if (full := expand_name(name, known)) is not None:
         return full
+    if name == "at":
+        raise ValueError(_NAME_AT_ADDRESS)
+    if name in _OWN_HOST_NAMES:
+        raise ValueError(f"is not an initiator; to allow yourself, use {User.OWN}")
     if name in _NOT_HOST_NAMES:
         raise ValueError("is not an initiator; use its name or address, or '*' to allow everyone")
     if name.endswith(CONFIG_SUFFIXES):
@@ -191,7 +200,7 @@ def split_initiators(text: str) -> list[str]:
     words = copied_names(text) or [text]
     # Lists show an entry that requires both a name and an address as "NAME at ADDRESS".
     if "at" in words[1:-1]:
-        raise ValueError("would allow the name or the address; to require both, edit the config")
+        raise ValueError(_NAME_AT_ADDRESS)
     if _MICROSOFT_ID.fullmatch(words[0]) and not all(map(_MICROSOFT_ID.fullmatch, words)):
         raise ValueError("is not a single initiator ID; remove the spaces and commas")
     return words

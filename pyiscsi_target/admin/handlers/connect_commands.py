@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 
+from ...config.iscsi_names import QEMU_IQN
 from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint, User
 from ...iscsi.constants import ISCSI_PORT
@@ -21,12 +22,10 @@ from ...server.running_config import RunningConfig
 from ...util.printable import one_line
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
-from ..control.command_line import command_line
 from ..control.requests import ConnectRequest
 
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # each with its loopback address
 _UNKNOWN = "ADDRESS"
-_QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 _MAX_OWN_SECRETS = 8  # more notes would bury the commands
 
 _DNS_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
@@ -84,7 +83,7 @@ def allows_others(target: TargetConfig) -> bool:
 
 
 def closed_target_lines(
-    name: str, target: TargetConfig, portals: Sequence[Endpoint], file: str
+    name: str, target: TargetConfig, portals: Sequence[Endpoint], allow_command: str
 ) -> Iterator[str]:
     """Like `connect_lines`, for a target that allows no other machine: show how to allow one."""
     portal = _suggested(portals)
@@ -103,7 +102,9 @@ def closed_target_lines(
         yield "# To allow the computers on a network that have the CHAP secret:"
     else:
         yield "# To let every computer on a network read and write the disks, without CHAP:"
-    yield command_line("allow", file, network or "NETWORK/24")
+    if network is None:
+        yield "# Replace NETWORK with the nodes' network, such as 192.168.1.0."
+    yield f"{allow_command} {network or 'NETWORK/24'}"
 
 
 def _suggested(portals: Sequence[Endpoint]) -> Endpoint:
@@ -199,14 +200,14 @@ def _instructions(
             f" addresses: {', '.join(others)}"
         )
     allows_qemu = any(
-        allowed.address or is_pattern(allowed.name or "") or allowed.name == _QEMU
+        allowed.address or is_pattern(allowed.name or "") or allowed.name == QEMU_IQN
         for allowed in target.initiators
         if allowed.address is not User.OWN
     )
     windows = _windows(name, portal, login, has_two_gateways)
     linux = _linux(name, location, login, has_two_gateways)
     qemu = _qemu(location, name, target)
-    qemu_title = "QEMU" if allows_qemu else f"QEMU, after you allow its initiator name: {_QEMU}"
+    qemu_title = "QEMU" if allows_qemu else f"QEMU, after you allow its initiator name: {QEMU_IQN}"
     if own_user_portal is not None and not allows_qemu:
         qemu = _qemu(_location(own_user_portal), name, target)
         qemu_title = "QEMU, on the server, as the server's user or root"

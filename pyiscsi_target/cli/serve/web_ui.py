@@ -15,11 +15,11 @@ from ...config.pipe import is_pipe
 from ...config.values import Endpoint
 from ...log import LogFormat, log_event
 from ...server.portal import ONLY_COPY_WARNING, is_port_conflict
-from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
 from ..common.output import echo
 from ..web import SETUP_LINK_LIMITS, address_notes
+from .own_command import own_command
 
 WEB_RETRY_S = 1.0
 
@@ -125,14 +125,14 @@ def print_first_steps(
     state_dir = config.server.state_dir
     if web is None or web.url is None or is_pipe(file):
         echo("There are no targets yet. To create one, run:")
-        echo(shell.join(["pyiscsi-target", "target", "add", str(file), "NAME"]))
+        echo(own_command("target", "add", file, "NAME"))
     elif setup_link is not None:
         echo("There are no targets yet. To set the administrator password, open this link:")
         echo(setup_link)
         echo(f"The link {SETUP_LINK_LIMITS}. To get a new one, restart the server or run:")
-        echo(shell.join(["pyiscsi-target", "web", str(file), "--setup"]))
+        echo(own_command("web", file, "--setup"))
     elif PasswordStore(secrets_directory(state_dir)).has_password():
         echo("There are no targets yet. To create one, sign in to the web UI.")
     else:
         echo("There are no targets yet. To create one, open the URL that this command prints:")
-        echo(shell.join(["pyiscsi-target", "web", str(file), "--admin"]))
+        echo(own_command("web", file, "--admin"))

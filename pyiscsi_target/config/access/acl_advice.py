@@ -29,7 +29,7 @@ def advise_acl(
 ) -> Iterator[Message]:
     """Yield warnings about the ACL of the target at key `path`."""
     if not target.initiators:
-        yield path, Unfinished("allows no initiators; add initiators = ['iqn...']")
+        yield path, Unfinished("allows no initiators; add them with `pyiscsi-target allow`")
     rules = RuleIndex(target.initiators)
     hidden = dict(hidden_settings(rules))
     # A list with both loopback networks, as earlier releases wrote for `serve IMAGE`, is meant for

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from ...config.iscsi_names import check_form, copied_names, normalise
+from ...config.iscsi_names import QEMU_IQN, check_form, copied_names, normalise
 from ...config.model import Config, TargetConfig
 from ...config.own_addresses import has_address
 from ...iscsi.constants import LoginStatus
@@ -82,10 +82,11 @@ def name_correction(initiator: str) -> str | None:
 def entry_for(initiator: str, address: str, targets: Iterable[TargetConfig]) -> str:
     """Return the entry that allows a denied initiator on one of `targets`.
 
-    If `me@localhost` has kept out another local user, the entry also requires the address. The name
-    alone could open the target to the network, because every QEMU has the same default name.
+    If `me@localhost` has kept out another local user or a QEMU, the entry includes the address.
+    The name alone could open the target to everyone, because every QEMU has the same default name.
     """
-    if any(target.lists_own_user for target in targets) and has_address(address):
+    needs_address = initiator == QEMU_IQN or has_address(address)
+    if needs_address and any(target.lists_own_user for target in targets):
         return f"{initiator} at {address}"
     return initiator
 

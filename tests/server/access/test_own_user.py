@@ -1,5 +1,6 @@
 """`me@localhost` allows the server's user, and no other user of the same machine."""
 
+import errno
 import http.client
 import json
 import os
@@ -12,13 +13,18 @@ from contextlib import closing
 import pytest
 
 import pyiscsi_target
+from pyiscsi_target.admin.control import ControlError, NotRunning, ask
 from pyiscsi_target.admin.control.names import expand_initiator
 from pyiscsi_target.admin.hosting.web_process import token_of
+from pyiscsi_target.cli.serve.own_command import own_command
 from pyiscsi_target.client import LoginRefused
+from pyiscsi_target.config.iscsi_names import QEMU_IQN
 from pyiscsi_target.config.load import load_config, warnings_of
 from pyiscsi_target.demo import server as demo_server
 from pyiscsi_target.iscsi.pdu import AsyncMessage
 from pyiscsi_target.server.access.acl import ConfiguredTargets, Source
+from pyiscsi_target.server.access.denied_logins import entry_for
+from pyiscsi_target.state.store import StateStore
 from tests.support.frontends.commands import listed, result_of, succeeds
 from tests.support.protocol.peer import INITIATOR, Peer
 from tests.support.servers import server as processes
@@ -133,6 +139,50 @@ async def test_denying_this_user_warns_of_a_loopback_network(tmp_path):
     assert "127.0.0.0/8" in warnings[0]
 
 
+@pytest.mark.parametrize(
+    ("name", "entry"), [(QEMU_IQN, f"{QEMU_IQN} at 192.0.2.7"), (INITIATOR,) * 2]
+)
+def test_neighbor_is_allowed_by_its_name_unless_every_qemu_has_that_name(tmp_path, name, entry):
+    assert entry_for(name, "192.0.2.7", lab(tmp_path, ME).targets.values()) == entry
+
+
+@pytest.mark.parametrize(("word", "advice"), [("AT", "single argument"), ("me", ME)])
+def test_words_of_other_entries_are_not_taken_for_computers(word, advice):
+    with pytest.raises(ValueError, match=advice):
+        expand_initiator(word)
+
+
+@pytest.mark.parametrize(
+    ("is_on_path", "is_sudo", "program"),
+    [(True, False, "pyiscsi-target"), (False, False, "{}"), (True, True, "sudo {}")],
+)
+def test_printed_commands_start_the_same_program(
+    tmp_path, monkeypatch, is_on_path, is_sudo, program
+):
+    script = tmp_path / "pyiscsi-target"
+    script.touch(0o755)
+    monkeypatch.setattr(sys, "argv", [str(script)])
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setenv("PATH", str(tmp_path if is_on_path else tmp_path / "other"))
+    if is_sudo:
+        monkeypatch.setenv("SUDO_UID", str(STRANGER))
+    assert shlex.split(own_command("status")) == [
+        *(word.format(script) for word in program.split()),
+        "status",
+    ]
+
+
+def test_socket_that_a_server_under_sudo_has_left_is_not_a_running_server(tmp_path, monkeypatch):
+    def deny(*_):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    monkeypatch.setattr(socket.socket, "connect", deny)
+    with closing(StateStore(tmp_path)), pytest.raises(ControlError, match="Permission denied"):
+        ask(tmp_path, "status")
+    with pytest.raises(NotRunning):
+        ask(tmp_path, "status")
+
+
 @pytest.mark.parametrize("text", [shipped_config("lab.toml"), demo_server._CONFIG])
 def test_sample_and_demonstration_allow_only_this_user(tmp_path, text):
     (tmp_path / "lab.toml").write_text(text, encoding="utf-8")
@@ -157,7 +207,6 @@ async def test_embedded_server_denies_another_user():
 
 
 @with_a_stranger
-@pytest.mark.slow
 def test_another_user_needs_a_token_for_the_web_ui(tmp_path):
     def status_of(path, connect, **headers):
         with closing(http.client.HTTPConnection(host, int(port))) as connection:

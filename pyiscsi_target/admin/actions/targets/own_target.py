@@ -113,7 +113,7 @@ def find_access(
         caveats = (_ONE_TIME_SECRET, *caveats)
         return TargetAccess(url, tuple(names), None, discovery, needs_rule=True, caveats=caveats)
     if may_add_rule and not config.targets[target].initiators:
-        raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
+        raise UsageError(f"target {target} allows no initiators yet; use `allow` first")
     # The server's address would also allow its other users, so it is only the fallback.
     host = source_address_for(portals[0])
     entry = User.OWN.value if would_be_own_user(host) else host
