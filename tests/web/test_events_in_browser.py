@@ -74,7 +74,7 @@ async def test_failover_of_unknown_time_has_no_figure(tmp_path, browser):
         async with open_page(browser, admin_url(server, tmp_path)) as page:
             shown = page.locator("details.failover")
             await expect(shown.locator("summary")).to_contain_text("time unknown")
-            await expect(shown).to_contain_text("after node1 had lost the disk")
+            await expect(shown).to_contain_text("when node1 no longer had the disk")
             assert await layout_problems(page) == []
 
 

@@ -253,7 +253,7 @@ class StepReport(TypedDict):
     initiator: str
     action: str | None
     """the `action` of the step's `reservation_changed` event, or `unseen` for a restart of the
-    server after the old initiator had lost the disk; null for other steps"""
+    server after the old initiator had lost or released the disk; null for other steps"""
 
 
 _Ends = TypedDict("_Ends", {"from": str, "to": str | None})  # `from` is a Python keyword

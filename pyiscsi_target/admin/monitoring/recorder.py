@@ -94,7 +94,7 @@ def _parse(records: Iterable[Any]) -> _Saved:
         elif kind == "delivery":
             saved.deliveries[value[0]] = LastDelivery(*value[1:])
         elif kind == "disk_user":
-            saved.users[value[0]] = LastUser(str(value[1]), bool(value[2]))
+            saved.users[value[0]] = LastUser(str(value[1]), bool(value[2]), bool(value[3]))
         elif kind == "boot_id":
             saved.boot_id = str(value)
         elif kind == "alert" and value[0] in KINDS:

@@ -63,6 +63,7 @@ class LastUser(NamedTuple):
 
     host: str
     has_lost_disk: bool
+    has_released: bool = False  # whether it gave up the disk voluntarily
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +222,7 @@ class FailoverWatch:
         """Return what `resume` needs after a restart, or None if the disk cannot fail over."""
         self._advance(now_s)
         if self._pending is not None:
-            return LastUser(self._pending.old, self._phase is _Phase.LOST)
+            return LastUser(self._pending.old, self._phase is _Phase.LOST, self._pending.is_move)
         holder = _holder(state)
         return LastUser(holder, False) if self.user and holder else None
 
@@ -239,7 +240,8 @@ class FailoverWatch:
         self._resumed_s = time_s
         self._expects_until_s = time_s + RECONNECT_S
         if is_lost:
-            self._add(Step(time_s, StepType.DISCONNECTED, last.host, UNSEEN))
+            step_type = StepType.RELEASED if last.has_released else StepType.DISCONNECTED
+            self._add(Step(time_s, step_type, last.host, UNSEEN))
             if holder is not None and _writers(state) - {last.host} == {holder}:
                 self._complete(holder)
 

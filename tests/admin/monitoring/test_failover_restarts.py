@@ -135,6 +135,20 @@ async def test_takeover_that_a_kill_has_kept_from_being_saved_is_recorded(tmp_pa
     assert failover["steps"][-1]["action"] == "unseen"
 
 
+@pytest.mark.exhaustive
+async def test_release_before_a_restart_is_still_a_move(tmp_path):
+    async with running(tmp_path) as lab:
+        old, _ = await lab.start_cluster()
+        await Reservations(old, 0).release(1, TYPE)
+        await lab.stop(kills=False)
+    async with running(tmp_path) as lab:
+        new = await lab.log_in(NEW)
+        await Reservations(new, 0).reserve(2, TYPE)
+        await new.write(0, 0, bytes(512))
+        (failover,) = await lab.failovers()
+    assert (failover["is_move"], failover["is_time_unknown"]) == (True, True)
+
+
 async def test_restart_is_no_failover_if_the_owner_returns_last(tmp_path):
     async with running(tmp_path) as lab:
         await lab.start_cluster()
