@@ -100,16 +100,14 @@ class Simulation:
         """Cancel the planned incidents and the end of the run. The current incident completes."""
         self.is_controlled = True
 
-    def press(self, type: IncidentType) -> bool:
-        """Take control, start an incident unless one is in progress, and return whether it starts.
+    def press(self, type: IncidentType) -> None:
+        """Take control, and start an incident unless one is in progress.
 
         A power failure affects the owner.
         """
         self.take_control()
-        if not self.accepts_press or self.scene.owner is None:
-            return False
-        self._pressed = Incident(type, self.scene.owner)
-        return True
+        if self.accepts_press and self.scene.owner is not None:
+            self._pressed = Incident(type, self.scene.owner)
 
     def finish(self) -> None:
         """End the run as soon as both nodes are healthy."""

@@ -135,16 +135,20 @@ class WebDemo:
             "outcome": self._run.outcome,
         }
 
+    def _is_ready(self) -> bool:
+        """Return whether a failure may begin: its time is measured only if the owner is busy."""
+        simulation = self._run.simulation
+        last_writers = [*islice(reversed(simulation.scene.log.writers.values()), BUSY_RECORDS)]
+        is_busy = last_writers.count(simulation.scene.owner or "A") == BUSY_RECORDS
+        return simulation.accepts_press and is_busy
+
     def _actions(self) -> list[DemoAction]:
         if self._run.outcome is not None:
             return [_action(_AGAIN, "Run again"), _action(_ANOTHER, "Run another scenario")]
         simulation = self._run.simulation
         owner = simulation.scene.owner or "A"
-        last_writers = [*islice(reversed(simulation.scene.log.writers.values()), BUSY_RECORDS)]
-        is_busy = last_writers.count(owner) == BUSY_RECORDS
-        is_ready = simulation.accepts_press and is_busy
         incidents = [
-            _action(type, label.format(owner=owner), enabled=is_ready)
+            _action(type, label.format(owner=owner), enabled=self._is_ready())
             for type, label in _INCIDENTS.items()
         ]
         # These are separate buttons, so that a second click on the first cannot end the run.
@@ -167,10 +171,10 @@ class WebDemo:
         if simulation.is_ending and action in (*_INCIDENTS, _CONTROL):
             raise ControlError('this run has just ended; select "Run again"')
         if action in _INCIDENTS:
-            if not simulation.press(cast(IncidentType, action)):
-                raise ControlError(
-                    "only one failure can run at a time; try again when the cluster has recovered"
-                )
+            simulation.take_control()
+            if not self._is_ready():
+                raise ControlError("the cluster was not ready for that failure; try again")
+            simulation.press(cast(IncidentType, action))
         elif action == _CONTROL:
             simulation.take_control()
         elif action == _FINISH:

@@ -260,7 +260,9 @@ class TestPresenter:
     async def test_second_press_does_not_replace_one_that_has_yet_to_start(self, scenario):
         running = scenario.start(timing=replace(FAST, together_s=60.0))
         await scenario.until(lambda: scenario.simulation.is_steady)
-        assert [scenario.simulation.press(type) for type in ("power", "slow")] == [True, False]
+        scenario.simulation.press("power")
+        assert not scenario.simulation.accepts_press
+        scenario.simulation.press("slow")
         scenario.simulation.finish()
         assert [result.new for result in (await running).results] == ["B"]
 

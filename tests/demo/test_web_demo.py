@@ -130,17 +130,19 @@ async def test_url_selects_a_run_unless_a_presenter_controls_one(server):
     assert (stage.report()["seed"], stage.report()["is_controlled"]) == (7, True)
 
 
-@pytest.mark.parametrize("first", ["pressed", pytest.param("planned", marks=pytest.mark.slow)])
-async def test_press_during_a_failure_is_rejected(server, first):
-    timing = replace(ENDLESS if first == "pressed" else FAST, alone_s=60.0)
+@pytest.mark.parametrize(
+    "first", ["starting", "pressed", pytest.param("planned", marks=pytest.mark.slow)]
+)
+async def test_press_is_rejected_unless_the_cluster_is_ready(server, first):
+    timing = replace(FAST if first == "planned" else ENDLESS, alone_s=60.0)
     stage, page = WebDemo(server, CLASSIC_SEED, timing), Page(server)
-    running = asyncio.create_task(stage.run())
+    running = asyncio.create_task(asyncio.sleep(0) if first == "starting" else stage.run())
     if first == "pressed":
         await page.until(lambda demo: "Power off node A" in labels(demo))
         await page.press("power")
-    else:
+    elif first == "planned":
         await page.until(lambda demo: demo["owner"] == "B")
-    with pytest.raises(ControlError, match="one failure"):
+    with pytest.raises(ControlError, match="not ready"):
         await page.press("slow")
     assert stage.report()["is_controlled"]
     running.cancel()

@@ -53,7 +53,7 @@ function buttons({ actions }, change) {
     });
   }
   return h("div.actions", actions.map(({ action, label, enabled }) => {
-    const onclick = () => enabled && change("POST", "api/demo", { action });
+    const onclick = () => change("POST", "api/demo", { action }); // even if dimmed, so that the server says why
     return h("button", { key: action, name: action, "aria-disabled": !enabled && "true", onclick }, label);
   }));
 }
