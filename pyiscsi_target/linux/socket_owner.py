@@ -59,10 +59,13 @@ def is_own_user(accepted: socket.socket) -> bool:
 
 
 def would_be_own_user(source: str) -> bool:
-    """Return whether `is_own_user` would accept this user's connection from a local address."""
+    """Return whether `is_own_user` would accept this user's connection from a local address.
+
+    `source` can also be a host name, which counts only if the system reports owners.
+    """
     try:
-        return ip_address(source).is_loopback or _reports_owners()
-    except OSError:
+        return _reports_owners() or ip_address(source).is_loopback
+    except (OSError, ValueError):
         return False
 
 

@@ -129,6 +129,7 @@ def test_only_loopback_counts_without_sock_diag(connect, monkeypatch):
     fail_lookups(monkeypatch, errno.EPROTONOSUPPORT)
     assert is_own_user(connect()[1])
     assert not would_be_own_user("10.1.0.5")
+    assert not would_be_own_user("server.example")
     with network_namespace():
         ip("address add 10.1.0.5/32 dev lo")
         assert not is_own_user(connect("10.1.0.5")[1])
