@@ -123,6 +123,7 @@ INDEPENDENT_FAULTS = {
 # The expected remark for faults other than a failing command.
 REMARKS = {
     "the trace": "The trace exited: no server is running",
+    "the load of a copy": "copy-inline failed: it printed nothing",
     "the password": "The server accepted a wrong CHAP secret",
     "the password of the target": "Windows accepted a server with a wrong CHAP secret",
     "the data": "data.bin does not match the data that was written",

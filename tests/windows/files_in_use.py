@@ -166,11 +166,11 @@ async def test_snapshot_commands_change_nothing_while_a_file_is_being_read():
         for name, sharing, command in (
             ("data.vhdx", SHARE_READ_WRITE, "snapshot three raw data"),
             ("data.vhdx", SHARE_ALL, "snapshot three data"),
-            ("data.vhdx", SHARE_READ_WRITE, "restore one data --force"),
+            ("data.vhdx", SHARE_READ_WRITE, "restore one data --force --alone"),
             ("data.vhdx", SHARE_ALL, "delete-snapshot two data"),
             ("data@two.vhdx", SHARE_READ, "delete-snapshot two data"),
             ("data@two.vhdx", SHARE_READ_WRITE, "delete-snapshot one data"),
-            ("raw.img", SHARE_READ_WRITE, "restore one raw --force"),
+            ("raw.img", SHARE_READ_WRITE, "restore one raw --force --alone"),
         ):
             with reading(name, sharing):
                 assert f"{name}: in use" in await disk_command(*command.split(), status=1)
@@ -185,7 +185,7 @@ async def test_snapshot_commands_change_nothing_while_a_file_is_being_read():
             await disk_command("restore", "three", "data", "--alone", "--force")
         with reading("data.vhdx"), reading("raw.img"):
             await disk_command("resize", "data", "16MiB")
-            await disk_command("clone", "data", "copy")
+            await disk_command("clone", "data", "copy", "--target", TARGET)
             await disk_command("snapshot", "two", "raw")
         assert (await first_block(0), await first_block(2)) == (NEW, NEW)
 
@@ -294,7 +294,8 @@ async def test_served_image_cannot_be_deleted_or_renamed():
 @on_server_loop
 async def test_image_that_is_being_read_is_neither_deleted_nor_merged():
     async with serving():
-        await disk_command("detach", "raw")
+        for disk in ("raw", "data"):
+            await disk_command("detach", disk)
     with reading("raw.img"):
         assert "in use" in await disk_command("delete-image", "raw", "--confirm", "raw", status=1)
     await disk_command("delete-image", "raw", "--confirm", "raw")

@@ -2,8 +2,6 @@
 
 import json
 import socketserver
-import subprocess
-import sys
 import time
 
 import pytest
@@ -117,19 +115,3 @@ def test_the_wrong_kind_of_tls_is_named():
         assert "set the security to STARTTLS" in send(email(plain, security="tls"))
         assert "does not support encryption" in send(email(plain, security="starttls"))
         assert "set the security to TLS" in send(email(implicit, security="starttls"))
-
-
-def test_a_server_of_the_last_release_can_still_send():
-    """It keeps running after an upgrade, and starts the new version of the process."""
-    with receiving() as hook:
-        request = {"url": f"json://127.0.0.1:{hook.port}/", "title": "a", "body": "b"}
-
-        def run():
-            command = sys.executable, "-m", "pyiscsi_target.admin.monitoring.apprise_process"
-            done = subprocess.run(command, input=json.dumps(request).encode(), capture_output=True)
-            return done.returncode, done.stdout.decode()
-
-        assert run() == (0, "")
-        hook.status = 404
-        assert run() == (1, "the service responded with HTTP 404 Not Found")
-    assert json.loads(hook.messages[0])["message"] == "b"

@@ -61,7 +61,7 @@ async def follow_checklist(page):
     await submit(page, "Allow nodes", {"IQN": "\n".join(NODES)})
     await expect(page.locator(".connect")).to_be_visible()
     await press(page, "Enable CHAP")
-    await expect(page.locator(".connect")).to_contain_text("-ChapSecret")
+    await expect(page.locator(".connect")).to_contain_text(re.compile("-ChapSecret (?!.?SECRET)"))
     await page.get_by_role("button", name="Copy: Set-Service").click()
     return await page.evaluate("navigator.clipboard.readText()")
 
@@ -101,9 +101,12 @@ async def schedule_and_run_backup(page):
 async def restore_data_disk(page):
     await press(page, "Restore")
     dialog = page.get_by_role("dialog")
-    await dialog.get_by_label("Disk").select_option("data")
+    await dialog.get_by_label("data (").check()
+    await dialog.get_by_label("quorum (").uncheck()
     await press(dialog, "Continue")
-    await confirm(page)
+    await press(dialog, "Restore alone")
+    await expect(dialog.get_by_role("heading", name="Restore alone")).to_be_visible()
+    await confirm(page, {})
 
 
 async def take_snapshot(page):
