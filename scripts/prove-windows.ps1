@@ -6,7 +6,7 @@ Tests whether this Windows machine works with pyiscsi-target disks.
 Unpacks the Windows package into a temporary folder, serves three disks on this machine, and uses them with
 Microsoft's initiator, NTFS and ReFS, under load, and after the server is killed. It reports the
 commands that Windows sends after a reconnect, which the rule for stale hosts depends on. It tests ODX
-and a DVD drive, and measures both I/O routes, including beside a copy and during a shadow copy.
+and a DVD drive, and measures both I/O routes, including during a copy and a shadow copy.
 On Windows Server, one disk also becomes the witness of a failover cluster, and one is used over two
 paths. The script also installs, upgrades and uninstalls the package, unless it is already installed,
 and tests the service and the PowerShell module. Each step ends in "pass", "fail" or "not possible

@@ -315,7 +315,7 @@ def _recorded_destinations(backup: Backup) -> dict[str, Path]:
 def moved_destinations(backup: Backup) -> dict[str, Path]:
     """Return, by job, the other destinations that have moved together with that of `backup`.
 
-    If their drive is mounted at another path, they are still beside, inside or above it.
+    If their drive is mounted at another path, they are still next to, inside or above it.
     """
     own = backup.path.parent
     moved = {}

@@ -88,16 +88,16 @@ function Measure-Reads($Lab) {
     "$iops IOPS, slowest $([int] [double] $result.Latency.Bucket[-1].TotalMilliseconds) ms"
 }
 
-function Measure-ReadsBesideCopy($Lab, [string] $Route) {
+function Measure-ReadsDuringCopy($Lab, [string] $Route) {
     # The server flushes a copy in the background, and Windows may lock the image's file meanwhile.
     $alone = Measure-Reads $Lab
     $file = Join-Path $Lab.Drive 'copy.dat'
     $copy = Start-Background $Lab "copy-$Route" $Lab.DiskSpd '-c1G', '-b1M', '-o8', '-w100', '-Su', '-W0', '-d15', $file
-    try { $beside = Measure-Reads $Lab }
+    try { $during = Measure-Reads $Lab }
     finally { Wait-Process -Id $copy.Process.Id -Timeout 120 -ErrorAction SilentlyContinue }
     $null = Receive-Background $copy
     Remove-Item $file
-    "${Route}: alone $alone; beside a copy $beside"
+    "${Route}: alone $alone; during a copy $during"
 }
 
 $routeSteps = @(
@@ -123,14 +123,14 @@ $routeSteps = @(
         }
     }
     @{
-        Name = 'Measure reads beside a copy'
+        Name = 'Measure reads during a copy'
         Needs = 'Compare the I/O routes'
         Do = {
             param($lab)
             try {
                 foreach ($route in $ioRoutes) {
                     Use-Route $lab $route
-                    Measure-ReadsBesideCopy $lab $route
+                    Measure-ReadsDuringCopy $lab $route
                 }
             }
             finally { Set-Setting $lab disk data 'io_route=auto' }

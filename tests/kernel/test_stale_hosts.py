@@ -103,7 +103,7 @@ def test_saved_host_cannot_write_to_a_restored_disk(tmp_path):
             command("disk", "snapshot", config, "evening", "data")
             guest.run("mkdir /mnt/night && sync")
             guest.save()
-        command("disk", "restore", config, "evening", "data")
+        command("disk", "restore", config, "evening", "data", "--alone")
         with resumed(tmp_path / "node", LINUX) as guest:
             require_write_error(guest, tmp_path)
             server.process.wait_for_line("host_stale")

@@ -32,7 +32,7 @@ ONLY_CAPACITY = (
     " capacity read before the first write: yes; commands: "
 )
 ROUTES = "Compare the I/O routes"
-BESIDE_COPY = "Measure reads beside a copy"
+DURING_COPY = "Measure reads during a copy"
 SHADOW_COPY = "Compare the I/O routes during a shadow copy"
 NO_INSTALLATION = "a free machine"  # skips the installer's steps, which take half of a run
 
@@ -50,7 +50,7 @@ FAULTS = [
     ("the data", "Write data and read it back", "Restore a snapshot"),
     ("diskspd -c1G", "Benchmark with DISKSPD", None),
     ("diskspd -b8K", ROUTES, SHADOW_COPY),
-    ("the load of a copy", BESIDE_COPY, None),
+    ("the load of a copy", DURING_COPY, None),
     ("Install-WindowsFeature", "Install Failover Clustering", CLUSTER),
     ("New-ItemProperty", CLUSTER, "Create a single-node cluster"),
     ("New-Partition", "Format the witness", "Configure the disk witness"),
@@ -220,7 +220,7 @@ def test_every_step_passes_and_is_undone(tmp_path):
     assert proof.exit_status == 0
     assert proof.last_line == "A single-node cluster was tested."
     assert "OLTP: 200 IOPS inline, 100 with threads" in proof.remarks[ROUTES]
-    assert "threads: alone 100 IOPS, slowest 812 ms; beside a copy" in proof.remarks[BESIDE_COPY]
+    assert "threads: alone 100 IOPS, slowest 812 ms; during a copy" in proof.remarks[DURING_COPY]
     assert re.match("inline: slowest write 812 ms.*; threads: ", proof.remarks[SHADOW_COPY])
     assert proof.remarks[RECONNECT] == f"{ONLY_CAPACITY}READ CAPACITY(10), READ(10), WRITE(10)"
     assert proof.files >= {"trace.txt", "reconnect.jsonl", "bundle-1.zip", "bundle-2.zip"}

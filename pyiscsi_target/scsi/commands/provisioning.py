@@ -111,7 +111,7 @@ async def _unmap(
 
 
 async def _wait_for_next_part(lu: LogicalUnit, task: Task) -> None:
-    """Reserve room again, as a QUEUED task if the UNMAP must wait. Raises if it may not go on."""
+    """Reserve room again, as a QUEUED task if the UNMAP must wait. Raises if it may not run."""
     lu.tasks.write_back.release(task)
     if lu.tasks.write_back.try_acquire(task, _UNMAP_PART_BYTES):
         return
