@@ -30,7 +30,7 @@
 #include <unistd.h>
 
 enum { BHS = 48, MAX_NODES = 16, MAX_DEPTH = 256, QUEUE = 8192, MAX_SAMPLES = 1 << 22 };
-enum { COMMIT_TAG = MAX_DEPTH, COMMIT_BYTES = 4096 };
+enum { COMMIT_TAG = MAX_DEPTH, COMMIT_BYTES = 4096, MAX_BLOCK_BYTES = 4096 };
 
 struct node {
     int fd, in_flight, header_length, sent, queued;
@@ -116,7 +116,7 @@ static void log_in(struct node *n, int port, const char *target) {
     }
 }
 
-/* Runs a command with at most 32 bytes of data, and retries after unit attentions. */
+/* Runs a command with at most one block of data, and retries after unit attentions. */
 static void run(struct node *n, int unit, const uint8_t cdb[16], uint8_t *data, uint32_t length, int writes) {
     for (int attempt = 0; attempt < 8; attempt++) {
         uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : 0x40), [9] = unit};
@@ -136,6 +136,14 @@ static void read_capacity(struct node *n, int unit, uint64_t *count, uint64_t *b
     *count = ((uint64_t)get32(data) << 32 | get32(data + 4)) + 1, *bytes = get32(data + 8);
 }
 
+/* A node that mounts a disk reads block 0. Without that read, a restore would leave the node stale. */
+static void mount_disk(struct node *n, int unit, uint64_t *count, uint64_t *bytes) {
+    static uint8_t block[MAX_BLOCK_BYTES];
+    read_capacity(n, unit, count, bytes);
+    if (*bytes > sizeof block) die("the blocks are too large");
+    run(n, unit, (uint8_t[16]){0x88, [13] = 1}, block, *bytes, 0);
+}
+
 static uint8_t key_of(const struct node *n) { return 1 + (n - nodes); }
 
 static void register_key(struct node *n, int unit, int is_holder) {
@@ -148,12 +156,12 @@ static void clear_keys(struct node *n, int unit) {
 }
 
 static void prepare(struct node *n) {
-    read_capacity(n, lun, &blocks, &block_size);
+    mount_disk(n, lun, &blocks, &block_size);
     if (range && range / block_size < blocks) blocks = range / block_size;
     n->next_lba = blocks / node_count * (n - nodes) / 2048 * 2048;
     if (reserve) register_key(n, lun, n == nodes);
     if (n != log_node) return;
-    read_capacity(n, log_lun, &log_blocks, &log_block_size);
+    mount_disk(n, log_lun, &log_blocks, &log_block_size);
     if (!n->immediate_data) die("a log needs immediate data");
     if (reserve) register_key(n, log_lun, 1);
 }

@@ -7,6 +7,7 @@ import pytest
 
 from bench.cluster.servers import LoadGenerator, ServedDisk
 from bench.cluster.workloads import WORKLOADS
+from pyiscsi_target.admin.control import ask
 from tests.support.protocol.relay import Link, relaying
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import KIB, MIB, sparse_image
@@ -44,3 +45,17 @@ async def test_pings_during_the_setup_are_not_taken_for_responses(tmp_path):
             distant = replace(server, portals=[f"127.0.0.1:{link.address[1]}"])
             await asyncio.to_thread(generator.run, ServedDisk(distant, 0, image), "-w 100 -c 1", 60)
     assert any(image.read_bytes())
+
+
+@pytest.mark.slow
+def test_nodes_can_write_after_a_snapshot_is_restored(tmp_path):
+    image = tmp_path / "data.vhdx"
+    generator = LoadGenerator(tmp_path, "")
+    snapshot = {"disks": ["data"], "snapshot": "clean", "force": True}
+    with serving(Setup({"data": {"path": image, "size": 8 * MIB}}), tmp_path) as server:
+        disk = ServedDisk(server, 0, image)
+        ask(tmp_path / "state", "snapshot", **snapshot)
+        generator.run(disk, "-n 2 -w 100 -c 10", 60)
+        ask(tmp_path / "state", "restore", **snapshot)
+        sample = generator.run(disk, "-n 2 -w 100 -c 10", 60)
+    assert sample.operations_per_s > 0
