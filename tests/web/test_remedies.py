@@ -39,6 +39,7 @@ PERMITTED = {
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
     "backup/verification.py": {"backup"},  # no form has --full
+    "config/access/acl_advice.py": {"allow"},  # unfinished setup, for `check` and the log
     "config/editing/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
     "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
     "disks/disk.py": {"disk rescue", "reload"},  # for the log
