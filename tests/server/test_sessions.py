@@ -14,6 +14,7 @@ from pyiscsi_target.iscsi.constants import LoginStatus, TaskManagement
 from pyiscsi_target.iscsi.keys import Limits, Parameters
 from pyiscsi_target.iscsi.target.login import LoginOptions, LoginResult
 from pyiscsi_target.scsi.task import TaskAttribute
+from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.server.sessions import Session, SessionRegistry
 from tests.support.protocol.peer import INITIATOR, ISID, Peer
 from tests.support.servers.live import MIB, config_of, serving
@@ -125,7 +126,7 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
 
 
 class FakeConnection:
-    peer = SimpleNamespace(is_validator=False)
+    peer = SimpleNamespace(is_validator=False, source=Source("192.0.2.1"))
     opened_at_s = received_at_s = 0.0
 
     def __init__(self, registry, tsih):

@@ -266,7 +266,7 @@ def test_disk_that_was_released_before_a_restart_is_taken_over_after_it(hosts):
     disk.watch.resume(saved, disk.state, disk.now_s, after_crash=False)
     disk.reserve_out("b", ServiceAction.RESERVE)
     disk.write("b")
-    assert disk.past == ["a>b None: disconnected a, reserved b"]
+    assert disk.past == ["a>b None: released a, reserved b"]
 
 
 def test_first_write_is_recorded_even_if_the_only_host_has_reconnected():

@@ -139,7 +139,8 @@ async def test_a_new_address_replaces_only_a_silent_one(cluster, monkeypatch, us
     connect = socket.socket.connect
 
     def connect_from_other_address(self, address):
-        self.bind(("127.0.0.3", 0))
+        if self.family == socket.AF_INET:  # the server also connects a netlink socket
+            self.bind(("127.0.0.3", 0))
         connect(self, address)
 
     with monkeypatch.context() as patch:
