@@ -12,7 +12,7 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import count, islice
@@ -24,16 +24,27 @@ from scripts.deletion import temporary_directory
 from tests.lifecycle import ages, events, rebuilds
 from tests.lifecycle.cycles import CYCLES, repeat
 from tests.lifecycle.drives import in_memory, run
-from tests.lifecycle.lab import Layout, new_lab
+from tests.lifecycle.lab import NOBODY, Layout, new_lab
 from tests.lifecycle.model import Model
 from tests.lifecycle.processes import Launcher, Violation, launching
+from tests.lifecycle.roads import steps as roads
+from tests.lifecycle.roads.cluster import Cluster
 from tests.lifecycle.simulation import Simulation
 from tests.lifecycle.steps import NEVER_SUCCEED, Chooser, Step, Steps
 from tests.lifecycle.webhook import start_webhook
 from tests.support.system.capabilities import CANNOT, FUSE, LOOP_DEVICES, NAMESPACES
 
 ROOT = Path(__file__).resolve().parents[2]
-UNSHARE = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+UNSHARE = (
+    "unshare",
+    "--mount",
+    "--net",
+    "--uts",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+)
 # Otherwise most of the time goes into page faults for buffers that are freed immediately.
 REUSE_MEMORY = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456"
 LONG_RUN_MINUTES = 10
@@ -41,6 +52,7 @@ LONG_RUN_MINUTES = 10
 # The last digit of a seed selects its kind. Seeds that differ only there share an aged lab.
 FAMILY = 10
 CYCLE, NEW_LAB, TOUR, SURVEY = 0, 1, 2, 3
+CLUSTERS = range(6, FAMILY)
 
 
 @dataclass
@@ -65,6 +77,10 @@ class Runner:
     async def live(self, seed: int, replayed: Iterable[Step] | None = None) -> Life:
         """Set up the lab of a seed, and run its steps or the `replayed` ones."""
         family, kind = divmod(seed, FAMILY)
+        if kind in CLUSTERS:
+            layout = Layout("ext4", "ext4", "ext4", (NOBODY, 0)[seed % 2], "system/etc/config.toml")
+            steps = roads.steps(seed, self.options.steps // 2) if replayed is None else replayed
+            return await self._live(seed, layout, None, steps, Cluster)
         if kind in (CYCLE, NEW_LAB):
             layout = Layout.choose(seed + family, needs_snapshots=kind == CYCLE)
             return await self._live(seed, layout, None, replayed)
@@ -101,7 +117,12 @@ class Runner:
                 yield Step(rebuilds.rebuild, seed)
 
     async def _live(
-        self, seed: int, layout: Layout, aged: Model | None, steps: Iterable[Step] | None
+        self,
+        seed: int,
+        layout: Layout,
+        aged: Model | None,
+        steps: Iterable[Step] | None,
+        kind: type[Simulation] = Simulation,
     ) -> Life:
         life = Life()
 
@@ -112,7 +133,7 @@ class Runner:
 
         log(f"# {'an aged' if aged else 'a new'} lab: {layout}")
         async with new_lab(self.launcher, self.root, layout, aged and self.saved) as lab:
-            simulation = Simulation(lab, aged or Model(self.root), log)
+            simulation = kind(lab, aged or Model(self.root), log)
             try:
                 simulation.view = await lab.view()
                 for step in self._steps(seed, simulation) if steps is None else steps:
@@ -125,7 +146,7 @@ class Runner:
             except Exception:
                 life.violation = Violation("the state can be inspected", traceback.format_exc())
             finally:
-                await simulation.hosts.disconnect(log_out=False)
+                await simulation.disconnect()
             self.successes += simulation.successes
             if life.violation and lab.server is not None:
                 lines = lab.server.stderr.splitlines()
@@ -157,15 +178,24 @@ class Runner:
         return life
 
 
+def new_seeds(minutes: float) -> Iterator[int]:
+    """Yield seeds for this long. Clusters get half of the time, although their lives are short."""
+    first = secrets.randbelow(10**8) * FAMILY + TOUR
+    labs = (seed for seed in count(first) if seed % FAMILY not in CLUSTERS)
+    clusters = (seed for seed in count(first) if seed % FAMILY in CLUSTERS)
+    used_s = {labs: 0.0, clusters: 0.0}
+    while sum(used_s.values()) < minutes * 60:
+        seeds, started_s = min(used_s, key=used_s.get), time.monotonic()
+        yield next(seeds)
+        used_s[seeds] += time.monotonic() - started_s
+
+
 async def simulate(options: argparse.Namespace, root: Path, saved: Path) -> int:
     """Run the seeds, and return the number of failures."""
-    end_s = time.monotonic() + options.minutes * 60
     failures = 0
     async with await start_webhook(), launching(options.checkout.resolve()) as launcher:
         runner = Runner(launcher, root, saved, options)
-        for seed in options.seeds or count(secrets.randbelow(10**8) * FAMILY + TOUR):
-            if not options.seeds and time.monotonic() > end_s:
-                break
+        for seed in options.seeds or new_seeds(options.minutes):
             life = await runner.live(seed)
             if life.violation is None:
                 print(f"seed {seed}: passed {len(life.steps)} steps", flush=True)

@@ -16,7 +16,6 @@ from tests.lifecycle.drives import run
 from tests.lifecycle.images import Image
 from tests.lifecycle.lab import DESTINATIONS, DISKS, Lab
 from tests.lifecycle.processes import Json, require
-from tests.lifecycle.remedies import require_warning_of_overwrite
 from tests.lifecycle.simulation import Simulation
 from tests.lifecycle.values import TARGET
 
@@ -146,7 +145,7 @@ async def _use_blank_disk(life: Simulation, name: str, restores: bool) -> Path |
     path = Path(backup.result["backup"]) if backup.succeeded else None
     if path is not None:
         stored = life.view.backups[path].images[name]
-        copy = Copy(Image({()}), stored.seed, (), stored.entry.size_bytes, name, None, 0)
+        copy = Copy(Image({()}), stored.seed, (), stored.entry.size_bytes, name, None)
         copy.is_stand_in = True
         life.model.backups.copies[path] = {name: copy}
         remedy = _alert_of(life, name, "disk_recreated")["command"]
@@ -162,7 +161,5 @@ async def _restore_blank_disk(life: Simulation, name: str, remedy: str) -> None:
         await unit.write(0, life.model.new_blocks(1), fua=True)
     await events.log_out(life)
     command = Command(*await life.lab.launcher.parse([*shlex.split(remedy)[1:], "--alone"]))
-    preview = await life.finish(await life.start(command, "--dry-run"))
-    require_warning_of_overwrite(preview)
     restore = await life.finish(await life.start(command))
     require(restore.succeeded, "a suggested command works", restore.process.stderr)

@@ -27,7 +27,6 @@ class Copy:
     size_bytes: int
     name: str
     wwn: str | None
-    time_s: float
     is_released: bool = False
     is_damaged: bool = False
     is_stand_in: bool = False
@@ -61,8 +60,6 @@ class Backups:
         self.copies: Copies = {}
         self.elsewhere: Copies = {}
         """The backups on a drive that is not connected."""
-        self.unplugged: Copies = {}
-        """Those on the drive that a destination's last backup went to, while that is absent."""
 
     def __iter__(self) -> Iterator[tuple[Path, str, Copy]]:
         return ((path, *one) for path, its in self.copies.items() for one in its.items())
@@ -81,10 +78,10 @@ class Backups:
 
     @contextmanager
     def unplugging(self, folder: Path) -> Iterator[None]:
-        self.unplugged = self.within(folder)
-        self.copies = {path: its for path, its in self.copies.items() if path not in self.unplugged}
+        unplugged = self.within(folder)
+        self.copies = {path: its for path, its in self.copies.items() if path not in unplugged}
         yield
-        self.copies, self.unplugged = self.copies | self.unplugged, {}
+        self.copies |= unplugged
 
     async def update(
         self,
@@ -109,8 +106,7 @@ class Backups:
                     image = images.get(name) or Image({()}, {()})
                     wwn = stored.seed and _wwn_in(name, (before, after))
                     size_bytes = stored.entry.size_bytes
-                    identity, time_s = stored.seed or image, backup.manifest.time_s
-                    copies[name] = Copy(image, identity, found, size_bytes, name, wwn, time_s)
+                    copies[name] = Copy(image, stored.seed or image, found, size_bytes, name, wwn)
                 possible = copies[name].image.history if is_new else {copies[name].content}
                 require_among(found, possible, "a backup holds its disk's data", stored.path)
                 if stored.release_marker in after.files and not copies[name].is_released:

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 
 from tests.lifecycle.processes import Json, Process
 
@@ -13,6 +14,8 @@ class Command:
     action: str
     fields: Json = field(default_factory=dict)
     as_root: bool = False
+    files: dict[str, Path] = field(default_factory=dict)
+    """The files to give instead of these disks and of the config, in the config's directory."""
 
     @property
     def disks(self) -> list[str]:

@@ -100,17 +100,16 @@ async def kill_server_during(life: Simulation, command: Command, point: int) -> 
     await life.check([run])
 
 
-async def cancel_deletion(life: Simulation, command: Command, point: int) -> None:
-    """Press Ctrl-C while the server deletes a snapshot, before the server's nth effect."""
+async def cancel(life: Simulation, command: Command, point: int) -> None:
+    """Press Ctrl-C while the server works for a command, before the server's nth effect."""
     if life.lab.server is None:
         return
     async with life.watched(command):
-        run = await cancel(life, command, point)
+        run = await _cancel(life, command, point)
     await life.check([run])
 
 
-async def cancel(life: Simulation, command: Command, point: int) -> Run:
-    """Press Ctrl-C before the nth effect of the running server."""
+async def _cancel(life: Simulation, command: Command, point: int) -> Run:
     server = life.lab.server
     server.pause_after(point)
     run = await life.start(command)

@@ -63,6 +63,20 @@ class Drive:
         self.settle()
         run("umount", "--lazy", self.path)
 
+    def swap(self, *, is_copy: bool = False) -> None:
+        """Exchange the medium for a second one, which is empty at first, or a copy of this one."""
+        self.unmount()
+        other = self.medium.with_suffix(".other")
+        if is_copy:
+            run("cp", "--sparse=always", self.medium, other)
+        removed = self.medium.rename(self.medium.with_suffix(".removed"))
+        if other.exists():
+            other.rename(self.medium)
+            self.mount()
+        else:
+            self.format()
+        removed.rename(other)
+
     @contextlib.contextmanager
     def unplugged(self) -> Iterator[None]:
         """Put an empty file system in its place, like the one that has the mount point."""
@@ -76,7 +90,7 @@ class Drive:
 
     def cut_power(self) -> None:
         """Lose what has not been synced. No file may be open. FUSE cannot simulate this."""
-        if self.kind == "exfat":
+        if self.kind == "exfat" or not self.path.is_mount():
             return
         number = self.path.stat().st_dev
         link = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")

@@ -259,7 +259,7 @@ EFFECTS = {
             case["confirm"] == case["name"] and Path(case.result["path"]) not in case.after.files
         )
     ),
-    "rescue": Effect(lambda case: True),  # `lost_files.py` checks it while files are lost
+    "rescue": Effect(lambda case: True),  # only a cluster loses files
     "accept-device": Effect(lambda case: False),  # the lab has no block devices
     "snapshot": Effect(_took_snapshot),
     "restore": Effect(lambda case: all(case.has_snapshot()), "disks/{disks}/size"),

@@ -153,15 +153,7 @@ async def swap_vault(life: Simulation) -> None:
     life.log("# the drive at vault/ is swapped")
     life.make_room()
     drive = life.lab.drives["vault"]
-    other, removed = (drive.medium.with_suffix(suffix) for suffix in (".other", ".removed"))
-    drive.unmount()
-    drive.medium.rename(removed)
-    if other.exists():
-        other.rename(drive.medium)
-        drive.mount()
-    else:
-        drive.format()
-    removed.rename(other)
+    drive.swap()
     life.model.backups.swap(drive.path)
     life.view = await life.lab.view()
     await life.run(Command("backup", {"folder": DESTINATIONS[0]}))

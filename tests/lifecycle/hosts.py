@@ -3,7 +3,6 @@
 import contextlib
 import struct
 from collections.abc import Sequence
-from functools import partial
 
 from pyiscsi_target.client import (
     ClientError,
@@ -17,7 +16,6 @@ from pyiscsi_target.client import (
     cdbs,
 )
 from pyiscsi_target.disks.reservations import KnownReservations, read_boot_id
-from pyiscsi_target.scsi.sense import SenseKey
 from pyiscsi_target.state.store import StateReader
 from tests.lifecycle.content import Content, decode, encode, ranges
 from tests.lifecycle.lab import Lab, View
@@ -57,13 +55,13 @@ class Unit:
             blocks += decode(await self._send("READ", cdb, read_length=length))
         return blocks
 
-    async def write(self, start: int, blocks: Content, *, fua: bool) -> None:
+    async def write(self, start: int, blocks: Content, *, fua: bool, flushes: bool = True) -> None:
         data = memoryview(encode(blocks))
         for lba, sectors in self._sectors(start, len(blocks)):
             length = sectors * self._sector_bytes
             await self._send("WRITE", cdbs.write_16(lba, sectors, fua=fua), data_out=data[:length])
             data = data[length:]
-        if not fua:
+        if flushes and not fua:
             await self._retried(self._session.flush, self._lun)
 
     async def trim(self, start: int, count: int) -> None:
@@ -120,22 +118,6 @@ class Unit:
             require(is_conflict(error), "a fenced host gets a reservation conflict", error)
         else:
             require(False, "a fenced host cannot write")
-
-    async def require_stale(self) -> None:
-        """Check that a write with FUA, one without it, and a flush all get DATA PROTECT."""
-        for attempt in (
-            partial(self.write, 1, (1 << 62,), fua=True),
-            partial(self.write, 2, (1 << 62,), fua=False),
-            partial(self._retried, self._session.flush, self._lun),
-        ):
-            try:
-                await attempt()
-            except CommandFailed as error:
-                sense = error.result.sense
-                is_protected = sense and sense.key == SenseKey.DATA_PROTECT
-                require(is_protected, "a stale host gets DATA PROTECT", error)
-            else:
-                require(False, "a stale host can neither write nor flush")
 
     async def start_afresh(self) -> None:
         """Read block 0, as a host does when it boots."""

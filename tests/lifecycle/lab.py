@@ -60,6 +60,15 @@ class Layout:
 
 
 @dataclass(frozen=True)
+class Machine:
+    """What the processes of a lab see of the machine that runs them."""
+
+    name: str = "server"
+    mac: int = 1
+    is_container: bool = False
+
+
+@dataclass(frozen=True)
 class View:
     """The state of a lab between two steps."""
 
@@ -165,6 +174,7 @@ class Lab:
         self.drives = {name: Drive(root / name, kind, layout.user) for name, kind in kinds.items()}
         self.config = root / layout.config
         self.state_dir = self.config.with_name("state")
+        self.machine = Machine()
         self.server: Process | None = None
         self.portal = Portal("127.0.0.1")
         self.lost_files: set[Path] = set()
@@ -219,7 +229,9 @@ class Lab:
         """Start a command, by default as the server's user. See `Launcher.start`."""
         drives = [drive.path for drive in self.drives.values()]
         options = {"user": self.layout.user, "gauge": self._gauge, "drives": drives, **options}
-        return await self.launcher.start(arguments, self.root, **options)
+        return await self.launcher.start(
+            arguments, self.root, machine=vars(self.machine), **options
+        )
 
     async def finish(self, command: Process) -> None:
         """Wait for a command, and check that it did not crash."""

@@ -20,6 +20,7 @@ import pkgutil
 import select
 import shlex
 import signal
+import socket
 import sys
 import threading
 import traceback
@@ -39,6 +40,8 @@ from pyiscsi_target.admin.actions.action import (
 )
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.cli import main
+from pyiscsi_target.server import local_addresses
+from pyiscsi_target.server.identity import clone_detection
 
 EFFECTS = frozenset(
     ("socket.connect", "os.rename", "os.remove", "os.link", "os.rmdir", "os.truncate")
@@ -148,6 +151,13 @@ def is_in_action():
     )
 
 
+def become(name, mac, is_container):
+    """Take the surroundings of a machine. The simulation has its own UTS namespace."""
+    socket.sethostname(name)
+    local_addresses.CONTAINER_MARKERS = ("/",) if is_container else ()
+    clone_detection._marks = lambda: ("the machine ID, which clones share", f"{mac:012x}")
+
+
 def run_child(request):
     prefix = request["prefix"]
     countdown, drives = shared_numbers(f"{prefix}.countdown"), request.get("drives", ())
@@ -156,7 +166,9 @@ def run_child(request):
         descriptor = os.open(f"{prefix}.{suffix}", os.O_RDWR | os.O_APPEND)
         os.dup2(descriptor, number)
         os.close(descriptor)
-    os.chdir(request["directory"])
+    os.chdir(request.get("cwd", request["directory"]))
+    if machine := request.get("machine"):
+        become(**machine)
     if user := request["user"]:
         os.setgroups([])
         os.setgid(user)

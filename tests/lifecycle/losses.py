@@ -94,10 +94,15 @@ async def lose_reservations(life: Simulation) -> None:
 
 
 async def _lose(life: Simulation, parts: Collection[str]) -> None:
-    """Destroy some of the `PARTS`. A lost config is replaced with an empty one."""
+    await life.stop_server("SIGKILL")
+    destroy(life, parts)
+    life.view = await life.lab.view()
+
+
+def destroy(life: Simulation, parts: Collection[str]) -> None:
+    """Destroy some `PARTS` of a stopped server. A lost config is replaced with an empty one."""
     lab = life.lab
     life.log(f"# these are lost: {', '.join(sorted(parts))}")
-    await life.stop_server("SIGKILL")
     life.make_room()
     if "state" in parts:
         shutil.rmtree(lab.state_dir, ignore_errors=True)
@@ -111,7 +116,6 @@ async def _lose(life: Simulation, parts: Collection[str]) -> None:
         for file in {*lab.config.parent.iterdir()} - {lab.state_dir}:
             shutil.rmtree(file) if file.is_dir() else file.unlink()
         lab.install()
-    life.view = await lab.view()
 
 
 def _declare_raw_formats(config: Path) -> None:

@@ -19,8 +19,7 @@ from tests.lifecycle.lab import Lab, View, is_temporary
 from tests.lifecycle.maintenance import BULK, RESTORES, disks_in_use, watched
 from tests.lifecycle.model import Model
 from tests.lifecycle.previews import check_preview
-from tests.lifecycle.processes import in_time, require
-from tests.lifecycle.remedies import check_remedy
+from tests.lifecycle.processes import Json, Process, in_time, require
 from tests.lifecycle.workload import Disk, Workload
 
 _SUGGESTION = re.compile(r"run:? `?pyiscsi-target ([^`;\n]+)")
@@ -171,8 +170,12 @@ class Simulation:
         config = Path(lab.layout.config)
         arguments, stdin = await lab.launcher.command_line(command.action, fields, config)
         arguments, user = [*arguments, *options], 0 if command.as_root else lab.layout.user
-        self.log(f"{'sudo ' * (user != lab.layout.user)}pyiscsi-target {' '.join(arguments)}")
         settings = {"user": user, "pause_after": pause_after, "stdin": stdin or "yes\n"}
+        if command.files:
+            words = (word for word in arguments if word not in ("--config", str(config)))
+            arguments = [str(command.files.get(word, word)) for word in words]
+            settings["cwd"] = lab.config.parent
+        self.log(f"{'sudo ' * (user != lab.layout.user)}pyiscsi-target {' '.join(arguments)}")
         process = await lab.start([*arguments, "--json"], **settings)
         return Run(replace(command, fields=fields), process)
 
@@ -228,14 +231,33 @@ class Simulation:
             preview = await self._preview(command)  # the host may have taken the space
         if preview:
             check_preview(before, preview, run, after, is_full=is_full)
-        if run.succeeded and run.action in RESTORES:
-            _require_whole_targets(run, before)
         await self.check([run], after)
+        if run.succeeded and run.action in RESTORES:
+            self._require_whole_targets(run, before)
         if not run.succeeded:
             await self._follow_advice(run)
         elif before.config_text != after.config_text and not run.result.get("warnings"):
             await self.hosts.log_in_again(connected, before)
         return run
+
+    def _require_whole_targets(self, run: Run, before: View) -> None:
+        """Check that all writable disks of a restore's targets hold the data of its source."""
+        if run.fields.keys() & {"alone", "as_copy"}:
+            return
+        targets = {
+            name: {lun["target"] for lun in disk["luns"]}
+            for name, disk in before.disks.items()
+            if not (disk["read_only"] or disk["discard_on_exit"])
+        }
+        restored = {target for name in run.restored_disks for target in targets.get(name, ())}
+        for name in (name for name in targets if targets[name] & restored):
+            image = self.model.image_of(self.view, name)
+            if run.action == "restore":
+                sources = filter(None, [image.snapshots.get(run.fields["snapshot"])])
+            else:
+                sources = self.model.backups.copies[Path(run.result["backup"])].values()
+            is_restored = any(source.content in image.possible for source in sources)
+            require(is_restored, "the disks of a target are restored together", name)
 
     async def _poll_status(self, run: Run) -> None:
         """Make the server look for lost files while a command renames them."""
@@ -249,14 +271,21 @@ class Simulation:
         require(run.succeeded, f"`{action}` works", run.process.stderr)
         return run
 
+    async def run_tool(self, words: Sequence[str]) -> Run:
+        """Run a command that is not an action."""
+        self.log(f"pyiscsi-target {shlex.join(words)}")
+        await self.lab.finish(process := await self.lab.start(words))
+        await self.check()
+        return Run(Command("tool"), process)
+
     async def _follow_advice(self, failed: Run) -> None:
         """Run the commands that an error suggests."""
-        for line in _SUGGESTION.findall("\n".join(failed.result.get("errors", ()))):
+        for line in suggestions(failed.result):
             self.make_room()
-            await self.run_suggested(line, is_alert=False)
+            await self.run_suggested(line)
 
-    async def run_suggested(self, line: str, *, is_alert: bool = True) -> None:
-        """Run a command line from a message, without its first word. It must work."""
+    async def run_suggested(self, line: str) -> None:
+        """Paste a printed command without its first word. It must work, or print another one."""
         words = [{"NAME": "spare"}.get(word, word) for word in shlex.split(line)]
         if any(re.fullmatch(r"(.*=)?[A-Z]+", word) for word in words):
             return  # the operator must choose a value
@@ -268,22 +297,20 @@ class Simulation:
             command = Command(*parsed)
             if target := command.fields.get("target"):  # the model uses short names
                 command.fields["target"] = target.rpartition(":")[2]
-            if is_alert and command.action in RESTORES:  # it names only the lost disk
-                command = replace(command, fields={**command.fields, "alone": True})
-            if is_alert and command.action == "restore-disk":
-                insistent = replace(command, fields={**command.fields, "connected": True})
-                check_remedy(self.model, self.view, await self._preview(insistent))
             process = (await self.run(command)).process
+            used = self.model.backups.copies.get(Path(process.result.get("backup") or ""), {})
+            is_blank = command.action == "restore-disk" and any(
+                copy.is_stand_in for copy in used.values()
+            )
+            require(not is_blank or "as_copy" in command.fields, "no remedy blanks a disk", line)
         else:
-            self.log(f"pyiscsi-target {line}")
-            await self.lab.finish(process := await self.lab.start(words))
-            await self.check()
-        is_guarded = process.result.get("error_kind") == "in_use"  # hosts must disconnect first
-        require(
-            process.status == 0 or is_guarded,
-            "a suggested command works",
-            f"{line}: {process.stderr}",
-        )
+            process = (await self.run_tool(words)).process
+        works = process.status == 0 or self.is_guarded(process) or suggestions(process.result)
+        require(works, "a suggested command works", f"{line}: {process.stderr}")
+
+    def is_guarded(self, refused: Process) -> bool:
+        """Return whether a command may have been refused because hosts must disconnect first."""
+        return refused.result.get("error_kind") == "in_use"
 
     # The machine
 
@@ -292,6 +319,9 @@ class Simulation:
             if drive.is_filled:
                 self.log(f"# the other program's file in {drive.path.name}/ is deleted")
                 drive.fill(None)
+
+    async def disconnect(self) -> None:
+        await self.hosts.disconnect(log_out=False)
 
     async def start_server(self) -> None:
         self.log("# the server starts")
@@ -302,6 +332,11 @@ class Simulation:
             self.log(f"# the server gets {name}")
             await self.hosts.disconnect(log_out=name == "SIGTERM")
             await self.lab.stop_server(signal.Signals[name])
+
+
+def suggestions(result: Json) -> list[str]:
+    """Return the commands in the errors of a result, without their first word."""
+    return _SUGGESTION.findall("\n".join(result.get("errors", ())))
 
 
 def require_unchanged(before: View, after: View, rule: str) -> None:
@@ -320,17 +355,3 @@ def _check_force(run: Run, before: View, sessions: set[str]) -> None:
     if run.action in ("detach", *RESTORES):
         targets = {one["target"] for name in disks for one in before.disks[name]["luns"]}
     require(not targets & sessions, "a disk that is in use needs --force", run.command)
-
-
-def _require_whole_targets(run: Run, before: View) -> None:
-    """Check that a restore without --alone has covered all writable disks of its targets."""
-    if run.fields.keys() & {"alone", "as_copy"}:
-        return
-    targets = {
-        name: {lun["target"] for lun in disk["luns"]}
-        for name, disk in before.disks.items()
-        if not (disk["read_only"] or disk["discard_on_exit"])
-    }
-    restored = {target for name in run.restored_disks for target in targets.get(name, ())}
-    others = [name for name in targets.keys() - run.restored_disks if targets[name] & restored]
-    require(not others, "the disks of a target are restored together", others)

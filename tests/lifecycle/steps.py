@@ -9,14 +9,12 @@ from tests.lifecycle import (
     disturbances,
     events,
     losses,
-    lost_files,
     power,
     resets,
-    stale_hosts,
 )
 from tests.lifecycle.commands import Command
 from tests.lifecycle.effects import EFFECTS
-from tests.lifecycle.lab import DESTINATIONS, View
+from tests.lifecycle.lab import View
 from tests.lifecycle.maintenance import BULK
 from tests.lifecycle.simulation import Simulation
 from tests.lifecycle.values import DISK_NAMES, RISKY_SETTINGS, SPARE, TARGET, Values
@@ -60,15 +58,6 @@ _SURVEYED = (
     *("snapshot", "restore", "delete-snapshot", "delete-snapshot", "clone", "grow"),
     *("backup", "restore-disk", "delete-backup"),
 )
-# What an operator runs while a disk has lost files, unaware of that or trying to repair it.
-_WHILE_LOST = {
-    "snapshot": 3, "delete-snapshot": 3, "restore": 3, "run-backup-job": 2, "change-disk": 3,
-    "reload": 2, "backup": 2, "clone": 1, "restore-disk": 3, "grow": 2, "detach": 1,
-    "disable-target": 2, "enable-target": 1, "unmap": 0.5, "map": 0.5,
-}  # fmt: skip
-_DELETE_SNAPSHOTS = {"delete-snapshot", "run-backup-job"}
-_DISABLE = Command("disable-target", {"name": TARGET, "force": True})
-_ENABLE = Command("enable-target", {"name": TARGET})
 
 # The disks to which an action applies, if not to all.
 _FITS: dict[str, Callable[[View, str], object]] = {
@@ -169,7 +158,7 @@ class Chooser:
 
     def tour(self, *, is_quick: bool) -> Steps:
         """Make each action succeed, and cut the power after it."""
-        omitted = {*NEVER_SUCCEED, "clear-lost-writes"}  # the step with stale hosts runs it
+        omitted = {*NEVER_SUCCEED, "clear-lost-writes"}  # only a cluster has stale hosts
         actions = [one for one in self._actions if one not in omitted]
         actions = [one for one in actions if one in _WRITE_FILES or not is_quick]
         for action in self._random.sample(actions, len(actions)):
@@ -185,7 +174,6 @@ class Chooser:
         if not is_quick:
             for victim in resets.VICTIMS:
                 yield Step(resets.interrupt_reset, self._values("").disk, victim, range(1, 60))
-            yield self._stale_hosts(len(stale_hosts.CHANGES))
         yield Step(power.use_tools)
         for setting in RISKY_SETTINGS[: 2 if is_quick else None]:
             yield Step(events.try_setting, *setting, self._values("").disk)
@@ -194,41 +182,6 @@ class Chooser:
         for variant in (False,) if is_quick else (False, True):
             yield Step(absences.unplug_data, variant)
             yield Step(absences.unplug_destination, variant)
-        yield from self._tour_of_lost_files(is_quick=is_quick)
-
-    def _tour_of_lost_files(self, *, is_quick: bool) -> Steps:
-        """Lose a whole chain and rescue it. Then lose a parent, and restore a backup instead."""
-        disk = "chained"
-        yield Step(events.make_room)
-        yield Step(events.start)
-        yield Step(
-            Simulation.run, Command("create-disk", {"name": disk, "size": "4MiB", "target": TARGET})
-        )
-        for position, name in enumerate(("one", "two")):
-            yield Step(events.write, disk, position, 8)
-            yield Step(Simulation.run, Command("snapshot", {"snapshot": name, "disks": [disk]}))
-        commands = [
-            Command("snapshot", {"snapshot": "three", "disks": [disk]}),
-            Command("change-disk", {"disk": disk, "set": ["read_only=true"], "force": True}),
-        ]
-        steps = [Step(Simulation.run, command).perform for command in commands]
-        fates = {0: lost_files.DELETED, 1: lost_files.TRASHED, 2: lost_files.DELETED}
-        yield Step(lost_files.lose_files, disk, fates, steps, "SIGTERM", 2)
-        if is_quick:
-            return
-        commands = [
-            _DISABLE,
-            _ENABLE,
-            Command("delete-snapshot", {"snapshot": "two", "disks": [disk]}),
-            Command("backup", {"folder": DESTINATIONS[0], "format": "vhdx", "disk": [disk]}),
-            Command(
-                "restore-disk",
-                {"folder": DESTINATIONS[0], "disks": [disk], "connected": True, "alone": True},
-            ),
-        ]
-        steps = [Step(Simulation.run, command).perform for command in commands]
-        fates = {1: lost_files.COPIED, 2: lost_files.DELETED}
-        yield Step(lost_files.lose_files, disk, fates, steps, "SIGKILL")
 
     def survey(self) -> Steps:
         """Run each action that moves data on a full drive, and next to a rival on its disk."""
@@ -255,8 +208,6 @@ class Chooser:
                 yield Step(Simulation.run, Command("add-target", {"name": TARGET, "allow": ["*"]}))
             elif len(life.view.disks) < 2 and random.random() < 0.5:
                 yield self._careful_step("create-disk")
-            elif random.random() < 0.09:
-                yield from self._loss_of_files()
             elif random.random() < 0.62:
                 yield from self._command_steps()
             else:
@@ -310,61 +261,9 @@ class Chooser:
             (4, Step(disturbances.interrupt, command, "SIGINT", point)),
             (5, Step(disturbances.interrupt, command, "SIGKILL", point)),
             (5, Step(disturbances.kill_server_during, command, server_point)),
-            (8 * is_deletion, Step(disturbances.cancel_deletion, command, server_point)),
+            (8 * is_deletion, Step(disturbances.cancel, command, server_point)),
         ]
         yield self._one_of(steps)
-
-    def _loss_of_files(self) -> Steps:
-        random = self._random
-        if random.random() < 0.7:
-            yield from self._prepare("restore")
-        disk = self._values(random.choice(("restore", "restore", ""))).disk
-        if random.random() < 0.2:
-            yield Step(lost_files.copy_parent, disk, random.randrange(12))
-            return
-        depths = random.sample(range(12), random.choice((1, 1, 1, 2, 3, 12)))
-        fates = {depth: random.choice(lost_files.LOSSES) for depth in depths}
-        if random.random() < 0.2:
-            fates = {random.randrange(12): lost_files.COPIED} | fates
-        steps = [self._step_while_lost(disk).perform for _ in range(random.randint(0, 7))]
-        if random.random() < 0.3:  # for the rescue
-            steps.append(Step(events.fill, "data", random.choice((0, 1, 3))).perform)
-        signal = random.choice(("SIGTERM", "SIGKILL"))
-        yield Step(
-            lost_files.lose_files, disk, fates, steps, signal, random.choice((0, 0, 1, 2, 4, 8))
-        )
-
-    def _step_while_lost(self, disk: str) -> Step:
-        random = self._random
-        command, rival = self._command_while_lost(disk), self._command_while_lost(disk)
-        actions = {command.action, rival.action}
-        # A merge would break a snapshot that is given up, and that the model expects back.
-        can_pair = not (actions & lost_files.GIVE_UP_DATA and actions & _DELETE_SNAPSHOTS)
-        point, leave_kib = random.randint(1, 8), random.randint(300, 3000)
-        extent = (random.random(), random.choice((1, 8, 300)))
-        signal = random.choice(("SIGINT", "SIGKILL"))
-        is_bulk = command.action in BULK
-        return self._one_of(
-            [
-                (20, Step(Simulation.run, command, random.random() < 0.3)),
-                (5 * can_pair, Step(disturbances.run_pair, command, rival, point)),
-                (4, Step(disturbances.interrupt, command, signal, point)),
-                (3 * is_bulk, Step(disturbances.run_squeezed, command, leave_kib, False)),
-                (8, Step(events.write, disk, *extent)),
-                (2, Step(events.trim, disk, *extent)),
-                (2, Step(lost_files.reload_wrong_path, disk)),
-                (1, Step(lost_files.refuse_to_stop)),
-            ]
-        )
-
-    def _command_while_lost(self, disk: str) -> Command:
-        random = self._random
-        (action,) = random.choices([*_WHILE_LOST], [*_WHILE_LOST.values()])
-        if action.endswith("-target"):
-            return _DISABLE if action == "disable-target" else _ENABLE
-        values = self._values(action, is_careful=random.random() < 0.6)
-        values.disk = disk
-        return values.command(action)
 
     def _event(self) -> Step:
         random, disk = self._random, self._values("").disk
@@ -381,7 +280,6 @@ class Chooser:
                 (3, Step(events.reserve, disk)),
                 (2, Step(resets.interrupt_reset, disk, *reset)),
                 (2, Step(events.log_out)),
-                (4, self._stale_hosts(3)),
                 (3, Step(events.fill, drive, random.choice((0, 0, 1, 3, 8, 20, 70)))),
                 (6, Step(events.make_room)),
                 (3, Step(events.restart, random.choice(("SIGTERM", "SIGKILL")))),
@@ -395,11 +293,6 @@ class Chooser:
                 *((0.7, Step(step, variant)) for step in absent for variant in (False, True)),
             ]
         )
-
-    def _stale_hosts(self, rounds: int) -> Step:
-        changes = self._random.sample(stale_hosts.CHANGES, rounds)
-        seed = self._random.randrange(10**6)
-        return Step(stale_hosts.change_disks_of_absent_hosts, seed, changes)
 
     def _one_of(self, steps: Sequence[tuple[float, Step]]) -> Step:
         return self._random.choices([step for _, step in steps], [weight for weight, _ in steps])[0]

@@ -13,6 +13,13 @@ from tests.support.servers.server import ROOT
 from tests.support.system.capabilities import FUSE, LOOP_DEVICES, NAMESPACES
 from tests.support.system.process import tool
 
+OPEN_BUGS = {
+    271151078: "snapshots of one name from different moments are restored together",
+    271151088: "`stop` discards the only copy of a deleted image",
+    271151097: "a copy of the lab deletes the original's backups",
+    271151177: "ESXi's acknowledged writes are lost in a power failure",
+}
+
 
 def simulate(arguments: str) -> None:
     NAMESPACES.require()
@@ -48,3 +55,14 @@ def test_a_lab_survives_routines_power_cuts_full_drives_and_random_steps(seeds):
 @pytest.mark.parametrize("seeds", ["0 20 30", "11 21", "42", "54 55 56"])
 def test_a_lab_survives_its_whole_life(seeds):
     simulate(seeds)
+
+
+def expected_failure(seed):
+    return pytest.param(seed, marks=pytest.mark.xfail(reason=OPEN_BUGS[seed], strict=True))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("seed", [*map(expected_failure, OPEN_BUGS)])
+def test_a_cluster_keeps_its_data_on_every_road(seed):
+    simulate(str(seed))

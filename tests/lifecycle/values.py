@@ -43,7 +43,7 @@ _SHARES = {
     "target": 0.97, "confirm": 0.95, "force": 0.75, "allow": 0.9, "keep": 0.7, "time": 1,
     "format": 0.6, "no_target": 0.05, "deny_all": 0.05, "full": 0.1, "connected": 0.5,
     "snapshots": 0.8, "set": 0.9, "url": 1, "disks": 1, "retention": 0.7,
-    "with_reservations": 0.5, "alone": 0.7,
+    "with_reservations": 0.5, "alone": 0.3,
 }  # fmt: skip
 _SETTINGS = {
     "change-disk": (
@@ -141,6 +141,9 @@ class Values:
         return random.choice(kinds)
 
     def _disks(self, action: str) -> list[str]:
+        group = [*(self.view.target(TARGET) or {}).get("luns", {}).values()]
+        if action in ("snapshot", "restore", "restore-disk") and self.random.random() < 0.4:
+            return sorted({self.disk, *self.view.disks.keys() & group})
         if action == "restore-disk":
             return sorted({self.disk, self.mostly([self.disk], [*self.view.disks, "logs"], 0.6)})
         snapshots = self.view.snapshots(self.disk).keys()

@@ -1,0 +1,264 @@
+"""Runs commands against a cluster, and derives from their arguments what they may change."""
+
+from collections.abc import Collection, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from pathlib import Path
+from random import Random
+
+from pyiscsi_target.client import CommandFailed, Initiator, Session
+from pyiscsi_target.storage.snapshot_names import snapshot_path
+from tests.lifecycle.commands import Command, Run
+from tests.lifecycle.content import Content, trimmed
+from tests.lifecycle.hosts import STRANGER, Unit
+from tests.lifecycle.lab import Lab, View, short
+from tests.lifecycle.maintenance import RESTORES
+from tests.lifecycle.model import Model
+from tests.lifecycle.processes import TIMEOUT_S, Process, require, until
+from tests.lifecycle.roads.disks import (
+    NOTHING_LOST,
+    RENAMED,
+    Disk,
+    Moments,
+    Site,
+    require_one_moment,
+)
+from tests.lifecycle.roads.nodes import Node
+from tests.lifecycle.roads.vault import Vault
+from tests.lifecycle.simulation import Simulation, suggestions
+from tests.lifecycle.values import TARGET
+
+OWN_DATA = "a restore never returns a live copy's data by default"
+_USED_BLOCKS = 4
+_MAX_ADVICE = 4  # commands in a row that only print another one
+
+
+class Cluster(Simulation):
+    """A simulation that continues while disks are missing, not ready or deleted."""
+
+    def __init__(self, lab: Lab, model: Model, log) -> None:
+        super().__init__(lab, model, log)
+        self.site, self.vault = Site(lab.root, lab.machine), Vault()
+        self.twin: Site | None = None
+        self.nodes: list[Node] = []
+        self.writers: dict[Disk, Node] = {}
+        """The node that has ever written to each disk without FUA. It is always the same one."""
+        self.moments: Moments = [{}]
+        self.online: dict[str, Content] = {}
+        """What the server has served after the last step."""
+        self.random = Random(0)
+        self._advice = 0
+
+    def luns(self, target: str = TARGET) -> dict[int, str]:
+        table = self.view.target(target) or {}
+        return {int(lun): name for lun, name in table.get("luns", {}).items()}
+
+    def note_moment(self) -> None:
+        self.moments.append({name: disk.contents for name, disk in self.site.disks.items()})
+
+    # What commands may change
+
+    async def start(self, command: Command, *options: str, pause_after: int = 0) -> Run:
+        if command.action in (*RESTORES, "reload") and command.fields.keys() & {
+            "force",
+            "connected",
+        }:
+            for node in self.nodes:  # the operator says that the connected ones have unmounted
+                if node.session is not None and not node.is_away:
+                    node.unmount(self.site.named(command.disks).values())
+        return await super().start(command, *options, pause_after=pause_after)
+
+    async def _apply(self, run: Run, before: View) -> None:
+        site, fields = self.site, run.fields
+        disks = site.named(run.command.disks)
+        if run.action in RESTORES and not fields.keys() & {"as_copy", "name"}:
+            self.replace({name: self._sources(run, name) for name in disks}, run.succeeded)
+            # A rescued snapshot has no ID, which would show that it belongs to another moment.
+            if fields.get("alone") or site.has_lost_snapshots:
+                self.note_moment()
+            if fields.get("with_reservations"):
+                self._excuse_nodes(disks.values())
+        elif run.action == "disk create":  # the manual lists that hosts are not protected from it
+            self.replace({name: {()} for name in disks}, is_certain=False)
+            self.note_moment()
+            self._excuse_nodes(disks.values())
+        elif run.action in ("snapshot", "delete-snapshot"):
+            for file in (snapshot_path(disk.path, fields["snapshot"]) for disk in disks.values()):
+                is_deleted = run.action == "delete-snapshot" and await site.read(file) is None
+                if is_deleted or file not in before.files:
+                    site.files.pop(file, None)
+        elif run.action == "delete-image":
+            paths = {entry["name"]: entry["path"] for entry in before.listing["detached"]}
+            path = Path(paths[fields["name"]])
+            for disk in site.named([str(path)]).values():
+                disk.may_be_unreadable = True
+            for file in [*site.files]:
+                if file == path or file.match(f"{path.with_suffix('')}@*"):
+                    del site.files[file]
+        elif run.action in ("detach", "stop") and fields.get("force"):
+            await site.give_up((disks or site.disks).values())
+        elif run.action == "forget-destination" and self.twin and not run.command.disks:
+            site.backups |= self.twin.backups  # the operator says that it no longer runs
+            self.twin = None
+        elif run.action.startswith("clear-lost"):  # two actions share this command line
+            for node in (node for node in self.nodes if node.initiator.name in fields.values()):
+                node.mounts.clear()
+
+    def _excuse_nodes(self, disks: Collection[Disk]) -> None:
+        for node in self.nodes:
+            node.unmount(disks)
+
+    def _sources(self, run: Run, name: str) -> set[Content]:
+        """Return what a restore may give a disk."""
+        if run.action == "restore":
+            file = snapshot_path(self.site.disks[name].path, run.fields["snapshot"])
+            return {self.site.files[file]} if file in self.site.files else set()
+        folder, makers = self.lab.root / run.fields["folder"], self.vault.makers
+        backups = [path for path in self.vault.contents if makers[path] is not self.twin]
+        return self.vault.copies_of(name, [folder] if folder in self.vault.contents else backups)
+
+    def replace(self, sources: dict[str, set[Content]], is_certain: bool) -> None:
+        for name, contents in sources.items():
+            disk = self.site.disks[name]
+            disk.possible = contents if is_certain else disk.contents | contents
+            disk.may_be_unreadable = not is_certain
+            for node in self.nodes:
+                node.expose([disk])
+
+    def lose_power(self) -> None:
+        for disk, node in self.writers.items():
+            disk.possible, disk.durable = disk.contents | disk.durable, set()
+            node.expose(node.unflushed & {disk})
+            if node.is_up:
+                node.doubtful.add(disk)
+        self.note_moment()
+
+    # The state between two steps
+
+    async def check(self, runs: Sequence[Run] = (), view: View | None = None) -> None:
+        before, self.view = self.view, view or await self.lab.view()
+        runs = [run for run in runs if run.may_have_acted]
+        for run in runs:
+            await self._apply(run, before)
+        if runs and self._pending():  # an interrupted command has only edited the config
+            await self.finish(await super().start(Command("reload")))
+            self.view = await self.lab.view()
+        self.site.follow_paths(self.view)
+        self.online = await self.read_served()
+        for name, disk in self.site.disks.items():
+            await self._check_disk(name, disk)
+        self.check_group(self.online)
+        if runs or before.closed_files != self.view.closed_files:
+            await self.site.check_files(self.view)
+            await self.vault.check(self.site, runs, self.view)
+        await self.connect(*(node for node in self.nodes if node.is_up))
+
+    async def _check_disk(self, name: str, disk: Disk) -> None:
+        if name in self.view.served or self.site.is_absent(disk.path):
+            found = self.online.get(name)
+        else:
+            found = None if disk.may_be_unreadable else await self.site.read(disk.path)
+        if found is None:
+            is_excused = disk.may_be_unreadable or self.site.is_absent(disk.path)
+            is_excused |= RENAMED in self.site.lost.values()
+            problem = self.view.served.get(name, {}).get("problem")
+            require(is_excused, NOTHING_LOST, f"{disk.path} cannot be read: {problem}")
+            return
+        twins = [path for path in self.vault.contents if self.vault.makers[path] is self.twin]
+        require(found in disk.contents or found not in self.vault.copies_of(name, twins), OWN_DATA)
+        has_changed = disk.observe(found)
+        for node in self.nodes:
+            node.observe(disk, has_changed=has_changed)
+
+    def check_group(self, served: dict[str, Content]) -> None:
+        group = served.keys() & self.luns().values()
+        require_one_moment({name: served[name] for name in group}, self.moments)
+
+    async def read_served(self) -> dict[str, Content]:
+        """Boot a node that reads every disk that is ready, and shut it down."""
+        found = {}
+        for target in self.view.targets if self.lab.server is not None else ():
+            login = Session.connect(
+                self.lab.portal, target, Initiator(STRANGER), timeout_s=TIMEOUT_S
+            )
+            async with login as session:
+                for lun, name in self.luns(short(target)).items():
+                    try:
+                        found[name] = trimmed(await Unit(session, lun, 512).read(0, _USED_BLOCKS))
+                    except CommandFailed:
+                        continue
+        return found
+
+    async def connect(self, *nodes: Node) -> None:
+        """Let these nodes log in unless they are away, and wait until the server knows who is."""
+        targets = [name for name in self.view.targets if short(name) == TARGET]
+        if self.lab.server is None or not targets:
+            return
+        for node in (node for node in nodes if not node.is_away):
+            await node.connect(self.lab.portal, targets[0])
+        names = {node.initiator.name for node in self.nodes if node.session is not None}
+
+        def has_noticed() -> bool:
+            return {session["initiator"] for session in self.lab.status()["sessions"]} <= names
+
+        await until(has_noticed, "the end of a session")
+
+    async def save_nodes(self) -> None:
+        self.log("# the nodes are saved")
+        for node in self.nodes:
+            node.drop()
+            node.is_away = node.is_up
+        await self.connect()
+
+    # Commands and the server
+
+    def is_guarded(self, process: Process) -> bool:
+        return any(node.session is not None for node in self.nodes)
+
+    async def run_suggested(self, line: str) -> None:
+        if self.random.random() < 0.5:
+            await self.save_nodes()
+        await super().run_suggested(line)
+
+    def watched(self, *commands: Command) -> AbstractAsyncContextManager[None]:
+        return nullcontext()  # the nodes write between the commands
+
+    async def run(self, command: Command, previews: bool = False) -> Run:
+        """Run a command. If it is refused, perhaps paste one of those that it prints."""
+        run = await self.finish(await self.start(command))
+        await self.check([run])
+        await self.heed(run)
+        return run
+
+    async def run_tool(self, words: Sequence[str]) -> Run:
+        """Run a command that is not an action. Unless it names the config, it runs next to that."""
+        self.log(f"pyiscsi-target {' '.join(words)}")
+        cwd = self.lab.root if self.lab.layout.config in words else self.lab.config.parent
+        process = await self.lab.start([*words, "--json"], cwd=cwd)
+        fields = {"disks": words[2:3], "force": "--force" in words}
+        action = " ".join(words[:2]) if words[0] == "disk" else words[0]
+        run = await self.finish(Run(Command(action, fields), process))
+        if run.succeeded and action == "stop":
+            await self.lab.server.wait()
+            await self.lab.stop_server()
+        await self.check([run])
+        await self.heed(run)
+        return run
+
+    async def heed(self, run: Run) -> None:
+        lines = suggestions(run.result)
+        if lines and (self._advice or self.random.random() < 0.5):
+            self._advice += 1
+            require(self._advice <= _MAX_ADVICE, "a suggested command works", lines)
+            self.make_room()
+            await self.run_suggested(self.random.choice(lines))
+            self._advice -= 1
+
+    async def disconnect(self) -> None:
+        for node in self.nodes:
+            node.drop()
+
+    async def stop_server(self, name: str = "SIGTERM") -> None:
+        await self.disconnect()
+        if self.lab.server is not None:
+            await super().stop_server(name)
+            await self.site.give_up(self.site.disks.values())

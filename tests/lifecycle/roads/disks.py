@@ -1,0 +1,126 @@
+"""What the disks and the snapshots of a server hold, and the rules that only their bytes decide."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pyiscsi_target.storage.base import StorageError
+from pyiscsi_target.storage.open import open_image
+from pyiscsi_target.storage.snapshot_names import snapshot_path
+from tests.lifecycle.content import Content, content_of, overwritten, require_among
+from tests.lifecycle.lab import DESTINATIONS, DISK_DIRECTORIES, Machine, View
+from tests.lifecycle.processes import require
+
+ONE_MOMENT = "the disks of a group are from one moment"
+NOTHING_LOST = "nothing else is lost"
+RENAMED = "renamed"  # so the server does not have the only copy
+
+Moments = list[dict[str, set[Content]]]
+"""The contents that the disks have had together, by their names."""
+
+
+@dataclass(eq=False)
+class Disk:
+    """A disk, even while it is detached or deleted."""
+
+    path: Path
+    content: Content = ()
+    """What it held when it was last read or written."""
+    parent: Path | None = None
+    """The image from which it was created as a child."""
+    possible: set[Content] = field(default_factory=set)
+    """What it may hold now, if not just its `content`."""
+    durable: set[Content] = field(default_factory=set)
+    """What a power cut may leave of it, if not just its `content`."""
+    may_be_unreadable: bool = False
+    """Whether its image is gone for good, or a restore of it was interrupted."""
+
+    @property
+    def contents(self) -> set[Content]:
+        return self.possible or {self.content}
+
+    def write(self, block: int, data: Content, *, is_durable: bool) -> None:
+        old = self.durable or {self.content}
+        new = {overwritten(content, block, data) for content in old}
+        self.durable = new if is_durable else old | new
+        self.content = overwritten(self.content, block, data)
+
+    def observe(self, found: Content) -> bool:
+        """Check what was read from the disk. Returns whether that has changed under the nodes."""
+        require_among(found, self.contents, NOTHING_LOST, self.path)
+        has_changed = found != self.content
+        if has_changed:
+            self.durable = set()
+        self.content, self.possible, self.may_be_unreadable = found, set(), False
+        return has_changed
+
+
+@dataclass(eq=False)
+class Site:
+    """A server with its drives."""
+
+    root: Path
+    machine: Machine
+    disks: dict[str, Disk] = field(default_factory=dict)
+    files: dict[Path, Content] = field(default_factory=dict)
+    """The snapshots, and the former images of disks that have got new ones."""
+    backups: dict[Path, Machine] = field(default_factory=dict)
+    """The backups that were made with its state directory, each with the machine of that time."""
+    lost: dict[Path, str] = field(default_factory=dict)
+    """The images and snapshots that have ever been taken away, each with its fate."""
+    is_unplugged: bool = False
+    """Whether the second drive of images is absent."""
+
+    @property
+    def has_lost_snapshots(self) -> bool:
+        return any("@" in path.name for path in self.lost)
+
+    def named(self, words: Collection[str]) -> dict[str, Disk]:
+        """Return the disks with these names or paths."""
+        disks = self.disks.items()
+        return {name: disk for name, disk in disks if name in words or str(disk.path) in words}
+
+    def is_absent(self, path: Path) -> bool:
+        return self.is_unplugged and path.is_relative_to(self.root / DISK_DIRECTORIES[1])
+
+    async def give_up(self, disks: Iterable[Disk]) -> None:
+        """Note which of these closed disks have depended on a file that was taken away."""
+        for disk in disks if self.lost else ():
+            disk.may_be_unreadable |= await self.read(disk.path) is None
+
+    def follow_paths(self, view: View) -> None:
+        """Note the disks that have got a new image. Their former one must stay as it is."""
+        for name, disk in self.named(view.disks).items():
+            path = Path(view.disks[name]["path"])
+            if path != disk.path and disk.path.exists() and not disk.may_be_unreadable:
+                self.files[disk.path] = disk.content
+            disk.path = path
+
+    async def read(self, path: Path) -> Content | None:
+        folders = [self.root / folder for folder in (*DISK_DIRECTORIES, *DESTINATIONS)]
+        try:
+            return await content_of(open_image(path, read_only=True, parent_folders=folders))
+        except StorageError:
+            return None
+
+    async def check_files(self, view: View) -> None:
+        """Check that the known `files` still hold their data, and add the new snapshots."""
+        for name, disk in self.named(view.disks).items():
+            for snapshot, entry in view.snapshots(name).items():
+                if entry["complete"]:
+                    self.files.setdefault(snapshot_path(disk.path, snapshot), disk.content)
+        for path, content in self.files.items():
+            if (found := await self.read(path)) is not None:
+                require_among(found, {content}, NOTHING_LOST, path)
+            is_excused = self.is_absent(path) or self.has_lost_snapshots
+            require(found is not None or is_excused, NOTHING_LOST, f"{path} cannot be read")
+
+
+def require_one_moment(found: Mapping[str, Content], moments: Moments) -> None:
+    """Check what a node has read from the disks of a group. A disk was blank before it existed."""
+    is_consistent = any(
+        all(content in moment.get(name, {()}) for name, content in found.items())
+        for moment in moments
+    )
+    last_writes = {name: max(content, default=0) >> 16 for name, content in found.items()}
+    require(is_consistent, ONE_MOMENT, f"their last writes are {last_writes}")

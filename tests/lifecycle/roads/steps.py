@@ -1,0 +1,532 @@
+"""The actions of a cluster's operator, and the roads that each one can take.
+
+A step has its own seed, and chooses from the state that it finds. A life uses only the actions of
+one theme and a few others, so that they meet often, and so that one bug does not hide the others.
+"""
+
+import shlex
+import shutil
+from collections.abc import Iterator, Sequence
+from copy import deepcopy
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+from tests.lifecycle import disturbances, events, power
+from tests.lifecycle.commands import Command
+from tests.lifecycle.drives import MIB, run
+from tests.lifecycle.lab import DESTINATIONS, DISK_DIRECTORIES, Machine
+from tests.lifecycle.losses import PARTS, destroy
+from tests.lifecycle.processes import require
+from tests.lifecycle.roads.cluster import Cluster
+from tests.lifecycle.roads.disks import RENAMED, Disk, Site
+from tests.lifecycle.roads.nodes import KINDS, Node
+from tests.lifecycle.roads.vault import JOB_KEEPS
+from tests.lifecycle.steps import Step
+from tests.lifecycle.values import SPARE, TARGET, time_of_jobs
+
+_NAMES = ("data", "logs", "quorum")
+_SNAPSHOTS = ("monday", "good")
+_COPIED = "replaced with a copy"  # as by a sync tool
+_LOCAL_DRIVES = ("system", "data", "extra")
+
+
+def _chance(life: Cluster, share: float) -> bool:
+    return life.random.random() < share
+
+
+def _options(life: Cluster, **shares: float) -> dict[str, bool]:
+    return {option: True for option, share in shares.items() if _chance(life, share)}
+
+
+def _some(life: Cluster, names: Sequence[str]) -> list[str]:
+    """Return the whole group, or one of its disks."""
+    return [*names] if _chance(life, 0.6) else [life.random.choice(names or _NAMES)]
+
+
+def _group(life: Cluster) -> list[str]:
+    return [*life.luns().values()] or [_NAMES[0]]
+
+
+def _detached(life: Cluster) -> list[str]:
+    disks = life.site.disks
+    return [name for name in disks if name not in life.view.disks and disks[name].path.exists()]
+
+
+def _vault(life: Cluster) -> str:
+    return str(life.lab.root / DESTINATIONS[0])
+
+
+# The roads of a command
+
+
+async def _issue(life: Cluster, action: str, **fields: object) -> None:
+    """Run a command that moves data, by the disks' names or files, and perhaps disturb it."""
+    command, random = Command(action, fields), life.random
+    disks = life.site.named(command.disks)
+    if (
+        disks
+        and action != "restore-disk"
+        and (disks.keys() - life.view.disks.keys() or _chance(life, 0.25))
+    ):
+        command = replace(command, files={name: disk.path for name, disk in disks.items()})
+        if _chance(life, 0.7):
+            await events.stop(life)
+    point = random.randint(1, random.choice((6, 15, 30)))
+    road = random.choice(
+        (*["plain"] * 6, "signal", "cancel", "kill", "kill", "power", "pause", "full")
+    )
+    if road == "signal":
+        await disturbances.interrupt(life, command, random.choice(("SIGINT", "SIGKILL")), point)
+    elif road == "kill" and life.lab.server is not None:
+        await disturbances.kill_server_during(life, command, point)
+    elif road == "cancel" and life.lab.server is not None:
+        await disturbances.cancel(life, command, point // 2 + 1)
+    elif road in ("power", "pause"):
+        await _pause(life, command, point, cuts_power=road == "power")
+    elif road == "full":
+        await events.fill(life, random.choice(("system", "data")), 0)
+        await life.run(command)
+        if _chance(life, 0.5):
+            await life.stop_server("SIGKILL")
+        life.make_room()
+    else:
+        await life.run(command)
+    await events.start(life)
+
+
+async def _pause(life: Cluster, command: Command, point: int, *, cuts_power: bool) -> None:
+    """Before a command's nth effect, cut the power, or let a node boot and read."""
+    started = await life.start(command, pause_after=point)
+    await started.process.paused_or_ended()
+    life.log(f"  # paused before effect {point}" if started.process.is_paused else "  # ended")
+    if cuts_power:
+        started.process.is_disturbed = started.process.is_paused
+        await started.process.kill()
+        await power.cut_power(life)
+        life.lose_power()
+    elif command.action == "restore-disk" and "alone" not in command.fields:
+        life.check_group(await life.read_served())
+    await life.check([await life.finish(started)])
+
+
+# Nodes
+
+
+async def commit(life: Cluster, node: Node) -> None:
+    """Let a node boot if it is off, and write to all of its disks that are ready."""
+    if node.is_away or life.lab.server is None:
+        return
+    await life.connect(node)
+    names = {lun: name for lun, name in life.luns().items() if name in life.online}
+    luns = {lun: life.site.disks[name] for lun, name in names.items()}
+    fua, rescans = node is not life.nodes[0] or _chance(life, 0.5), _chance(life, 0.2)
+    life.log(f"# {node.name} writes {'with' if fua else 'without'} FUA to {[*names.values()]}")
+    for lun, disk in luns.items():
+        if not fua:
+            life.writers[disk] = node
+        await node.write(luns, lun, life.model.new_blocks(1), fua=fua, rescans=rescans)
+        life.note_moment()
+
+
+async def _change_node(life: Cluster, node: Node) -> None:
+    if node.is_away:
+        life.log(f"# {node.name} resumes")
+        node.drop()
+        node.is_away = False
+        return await life.connect(node)
+    (event,) = life.random.choices(("is saved", "is silent", "reboots", "shuts down"), (8, 1, 3, 3))
+    life.log(f"# {node.name} {event}")
+    if event in ("reboots", "shuts down"):
+        await node.turn_off(logs_out=event == "shuts down")
+    elif event == "is silent" and node.session is not None:
+        node.session._connected._transport.pause_reading()
+        node.is_away = True
+    else:
+        node.drop()
+        node.is_away = node.is_up
+    return await life.connect(*[node] * (event == "reboots"))
+
+
+async def clear_host(life: Cluster) -> None:
+    initiator = life.random.choice(life.nodes).initiator.name
+    await life.run(Command("clear-lost-writes", {"initiator": initiator}))
+
+
+# Snapshots and backups
+
+
+async def snapshot(life: Cluster) -> None:
+    name = life.random.choice(_SNAPSHOTS)
+    disks = [disk for disk in _group(life) if name not in life.view.snapshots(disk)]
+    await _issue(life, "snapshot", snapshot=name, disks=_some(life, disks or _group(life)))
+
+
+def _known_snapshot(life: Cluster) -> str:
+    names = sorted({file.stem.partition("@")[2] for file in life.site.files} - {""})
+    return life.random.choice(names or _SNAPSHOTS)
+
+
+async def restore_snapshot(life: Cluster) -> None:
+    options = _options(life, force=0.6, alone=0.1, with_reservations=0.1)
+    disks = _some(life, _group(life))
+    await _issue(life, "restore", snapshot=_known_snapshot(life), disks=disks, **options)
+
+
+async def delete_snapshot(life: Cluster) -> None:
+    disks = _some(life, _group(life))
+    await _issue(life, "delete-snapshot", snapshot=_known_snapshot(life), disks=disks)
+
+
+async def back_up(life: Cluster) -> None:
+    if life.view.jobs and life.lab.server is not None and _chance(life, 0.1):
+        await life.run(Command("run-backup-job", {"name": "nightly"}))
+        return
+    await _issue(life, "backup", folder=_vault(life), keep=life.random.choice((1, 2)))
+
+
+async def restore_backup(life: Cluster) -> None:
+    folder = str(life.random.choice([_vault(life), _vault(life), *[*life.vault.contents][-1:]]))
+    disks = _some(life, [name for name in _NAMES if name in life.site.disks])
+    options = _options(life, connected=0.4, force=0.1, alone=0.1)
+    await _issue(life, "restore-disk", folder=folder, disks=disks, **options)
+
+
+async def delete_backup(life: Cluster) -> None:
+    if life.vault.contents:
+        await _issue(life, "delete-backup", folder=str(life.random.choice([*life.vault.contents])))
+
+
+# Disks and children
+
+
+async def _add(life: Cluster, name: str, disk: Disk, command: Command) -> None:
+    added = await life.finish(await life.start(command))
+    if added.succeeded:
+        if (given := added.result["disk"]) != name:  # the image has changed while it was detached
+            life.site.disks.pop(name, None)
+            life.moments += [moment | {given: moment.get(name, {()})} for moment in life.moments]
+        life.site.disks[given] = disk
+        life.note_moment()
+        for node in life.nodes:
+            node.expose([disk])
+    await life.check([added])
+
+
+async def add_disk(life: Cluster) -> None:
+    used = {*life.view.disks, *(path.stem for path in life.view.images)}
+    if names := [name for name in _NAMES if name not in used]:
+        name = life.random.choice(names) if len(life.site.disks) > 1 else names[0]
+        image_format = life.random.choice(("vhdx", "vhdx", "vhd", "raw"))
+        fields = {"name": name, "size": "4MiB", "format": image_format, "target": TARGET}
+        disk = Disk(Path(), may_be_unreadable=True)  # until a server has created it
+        await _add(life, name, disk, Command("create-disk", fields))
+
+
+async def add_child(life: Cluster) -> None:
+    """Create a child of a snapshot, a backup or a detached disk, on either drive."""
+    site, random = life.site, life.random
+    parents = site.files | {
+        site.disks[name].path: site.disks[name].content for name in _detached(life)
+    }
+    for path, backup in life.view.backups.items() if life.twin is None else ():
+        parents |= {
+            image.path: life.vault.contents[path][name] for name, image in backup.images.items()
+        }
+    if not (choices := sorted(path for path in parents if path.suffix != ".img")):
+        return
+    parent, name = random.choice(choices), f"child{len(life.moments)}"
+    first, second = (life.lab.root / directory for directory in DISK_DIRECTORIES)
+    directory = second if parent.parent == second else random.choice((first, second, second))
+    path = directory / f"{name}{parent.suffix}"
+    if site.is_absent(path):
+        return
+    fields = {"disk": str(path), "create": True, "parent": str(parent), "target": SPARE}
+    await _add(life, name, Disk(path, parents[parent], parent), Command("attach", fields))
+    if name in life.view.disks and _chance(life, 0.5):
+        await life.run(Command("detach", {"disk": name}))
+
+
+async def detach(life: Cluster) -> None:
+    name = life.random.choice([*life.view.disks] or _NAMES)
+    await life.run(Command("detach", {"disk": name, **_options(life, force=0.5)}))
+
+
+async def use_detached(life: Cluster) -> None:
+    """Attach, delete, expand or compact a detached disk."""
+    if not _detached(life):
+        return await detach(life)
+    name = life.random.choice(_detached(life))
+    disk, use = life.site.disks[name], life.random.choice(("attach", "attach", "delete", "change"))
+    if use == "attach":
+        fields = {"disk": str(disk.path), "target": SPARE if name.startswith("child") else TARGET}
+        await _add(life, name, disk, Command("attach", fields))
+    elif use == "delete":
+        await life.run(Command("delete-image", {"name": name, "confirm": name, "snapshots": True}))
+    else:
+        line = life.random.choice(("disk resize {} 6MiB", "disk compact {}")).format(disk.path)
+        await life.run_tool(line.split())
+    return None
+
+
+async def exchange_luns(life: Cluster) -> None:
+    """Map the disks in reverse order, while no node is connected."""
+    await life.save_nodes()
+    for node in life.nodes:
+        node.doubtful.update(life.site.disks.values() if node.is_up else ())
+    luns = life.luns()
+    commands = [Command("unmap", {"disk": name, "target": TARGET}) for name in luns.values()]
+    for lun, name in zip(luns, reversed(luns.values()), strict=True):
+        commands.append(Command("map", {"disk": name, "target": TARGET, "lun": lun}))
+    for command in commands:
+        done = await life.finish(await life.start(command))
+        require(done.succeeded, f"`{command.action}` works", done.process.stderr)
+    await life.check()
+
+
+async def use_other_file(life: Cluster) -> None:
+    """Give a raw disk a blank file in the config, and reload that."""
+    names = [name for name in life.online if life.site.disks[name].path.suffix == ".img"]
+    if not names or not (old := life.site.disks[names[0]].path).exists():
+        return
+    new = old.with_stem(f"{old.stem}x")
+    life.log(f"# the config gets the blank file {new}")
+    new.write_bytes(bytes(4 * MIB))
+    shutil.chown(new, life.lab.layout.user, life.lab.layout.user)
+    life.lab.config.write_text(life.view.config_text.replace(old.name, new.name))
+    life.lab.settle()
+    for node in life.nodes:
+        if node.session is not None and not node.is_away:
+            node.unmount([life.site.disks[names[0]]])
+    done = await life.finish(await life.start(Command("reload", {"force": True})))
+    if done.succeeded:
+        life.replace({names[0]: {()}}, is_certain=True)
+        life.note_moment()
+    else:
+        life.lab.config.write_text(life.view.config_text)
+        life.lab.settle()
+    await life.check()
+
+
+async def lose_file(life: Cluster) -> None:
+    """Take away an image or a snapshot. A running server may then have the only copy."""
+    site, random = life.site, life.random
+    images = [disk.path for disk in site.named(_group(life)).values()]
+    choices = [*site.files] if _chance(life, 0.3) else images
+    if not (files := [file for file in choices if file.exists()]):
+        return
+    file, fate = random.choice(files), random.choice(("deleted", "deleted", RENAMED, _COPIED))
+    if fate == _COPIED and file in images:  # that would be a deliberate replacement
+        fate = "deleted"
+    life.log(f"# {file} is {fate}")
+    other = file.with_name(f"old {len(life.moments)} {file.name}")
+    if fate == _COPIED:
+        run("cp", "--preserve=mode,ownership", "--sparse=always", file, other)
+        other.replace(file)
+    else:
+        file.rename(other) if fate == RENAMED else file.unlink()
+        site.lost[file] = fate
+        life.lab.lost_files.add(file)
+    life.lab.settle()
+    await site.give_up(disk for name, disk in site.disks.items() if name not in life.online)
+    await life.check()
+
+
+async def rescue(life: Cluster) -> None:
+    await life.save_nodes()
+    await _issue(life, "rescue")
+
+
+async def maintain(life: Cluster) -> None:
+    """Run commands that may reopen a disk, but must not change its data."""
+    disk, target = {"disk": life.random.choice(_group(life))}, {"name": SPARE, "force": True}
+    choices = (
+        [("change-disk", {**disk, "set": [f"thin={life.random.choice(('true', 'false'))}"]})],
+        [("grow", {**disk, "size": "6MiB"})],
+        [("disable-target", target), ("enable-target", {"name": SPARE})],
+        [("reload", {})],
+    )
+    done = [
+        await life.finish(await life.start(Command(*args))) for args in life.random.choice(choices)
+    ]
+    await life.check(done)
+
+
+async def heed_alert(life: Cluster) -> None:
+    await events.start(life)
+    await life.check()  # the nodes may have ended an alert
+    commands = sorted(alert["command"] or "" for alert in life.view.alerts)
+    if lines := [command for command in commands if command.startswith("pyiscsi-target ")]:
+        await life.run_suggested(shlex.join(shlex.split(life.random.choice(lines))[1:]))
+
+
+# The machine
+
+
+async def stop(life: Cluster) -> None:
+    await life.disconnect()
+    await life.connect()
+    await life.run_tool(["stop", "--force"] if _chance(life, 0.2) else ["stop"])
+
+
+async def cut_power(life: Cluster) -> None:
+    await power.cut_power(life)
+    life.lose_power()
+    await life.check()
+
+
+async def plug(life: Cluster) -> None:
+    """Unplug the second drive of images, or plug it in again."""
+    await life.stop_server()
+    drive, site = life.lab.drives["extra"], life.site
+    life.log(f"# the drive at extra/ {'returns' if site.is_unplugged else 'is unplugged'}")
+    drive.mount() if site.is_unplugged else drive.unmount()
+    site.is_unplugged = not site.is_unplugged
+    await life.check()
+
+
+def _new_machine(life: Cluster, *, is_move: bool) -> None:
+    """Change the host name, the MAC address or both. A move also copies the state directory."""
+    lab, site, number = life.lab, life.site, life.random.randrange(10**6)
+    changes = [{"name": f"host{number}"}, {"mac": number}, {"name": f"host{number}", "mac": number}]
+    lab.machine = site.machine = replace(site.machine, **life.random.choice(changes))
+    life.log(f"# the lab {'is copied to' if is_move else 'now runs on'} {site.machine}")
+    if is_move:
+        old = lab.state_dir.rename(lab.state_dir.with_name("old"))
+        run("cp", "--archive", old, lab.state_dir)
+        shutil.rmtree(old)
+        lab.settle()
+        site.backups = {}
+
+
+async def change_machine(life: Cluster) -> None:
+    await life.stop_server()
+    _new_machine(life, is_move=_chance(life, 0.3))
+    await life.check()
+
+
+async def run_twin(life: Cluster) -> None:
+    """Let a copy of the lab, which is made the first time, write and back up to the same vault."""
+    lab, site, nodes = life.lab, life.site, life.nodes
+    parents = [disk.parent for disk in site.disks.values() if disk.parent]
+    if site.is_unplugged or any(parent.is_relative_to(_vault(life)) for parent in parents):
+        return
+    await events.stop(life)
+    life.log("# the twin takes its turn")
+    is_new = life.twin is None
+    life.site, life.twin, life.nodes = life.twin or deepcopy(site), site, []
+    for name in _LOCAL_DRIVES:
+        lab.drives[name].swap(is_copy=is_new)
+    lab.machine = life.site.machine
+    if is_new:
+        _new_machine(life, is_move=_chance(life, 0.5))
+    life.view = await lab.view()
+    await events.start(life)
+    life.nodes = [Node("twin", KINDS["windows"], life.log)]
+    await commit(life, life.nodes[0])
+    await life.nodes.pop().turn_off(logs_out=True)
+    fields = {"folder": _vault(life), "keep": life.random.choice((1, 2))}
+    await life.check([await life.finish(await life.start(Command("backup", fields)))])
+    await life.stop_server()
+    life.log("# the original continues")
+    for name in _LOCAL_DRIVES:
+        lab.drives[name].swap()
+    life.site, life.twin, life.nodes, lab.machine = site, life.site, nodes, site.machine
+    life.view = await lab.view()
+
+
+async def recover_server(life: Cluster) -> None:
+    """Lose everything but the backups, and recover from them while the nodes stay up."""
+    if life.site.is_unplugged or not life.vault.contents:
+        return
+    await life.stop_server("SIGKILL")
+    destroy(life, PARTS)
+    life.lab.settle()
+    disks = life.site.disks
+    life.site, life.twin = Site(life.lab.root, life.site.machine, disks), None
+    for disk in disks.values():
+        disk.may_be_unreadable, disk.parent = True, None
+    await (events.start(life) if _chance(life, 0.5) else life.check())
+    fields = {"folder": _vault(life), "copies": "same-time"}
+    done = await life.finish(await life.start(Command("restore-server", fields)))
+    restored = disks.keys() & done.result.get("disks", ())
+    life.replace({name: life.vault.copies_of(name, life.vault.contents) for name in restored}, True)
+    await life.check([done])
+
+
+_THEMES = (
+    (snapshot, snapshot, restore_snapshot, restore_snapshot, delete_snapshot),
+    (back_up, restore_backup, restore_backup, restore_snapshot, heed_alert),
+    (lose_file, back_up, restore_backup, restore_snapshot, heed_alert),
+    (lose_file, stop, detach, use_detached, heed_alert),
+    (lose_file, rescue, maintain, snapshot, delete_snapshot),
+    (add_child, add_child, plug, delete_snapshot, delete_backup, back_up),
+    (add_child, detach, use_detached, use_detached, restore_snapshot),
+    (back_up, back_up, change_machine),
+    (back_up, recover_server, restore_backup, heed_alert),
+    (back_up, run_twin, restore_backup, change_machine),
+    (cut_power, cut_power, stop, restore_snapshot, clear_host),
+    (detach, use_detached, add_disk, exchange_luns, use_other_file, restore_backup),
+)
+
+
+async def _build(life: Cluster, seed: int) -> None:
+    random = life.random = Random(seed)
+    life.lab.machine = life.site.machine = Machine(is_container=_chance(life, 0.25))
+    kinds = random.choices([*KINDS], (4, 3, 2, 2), k=2)
+    life.nodes = [Node(f"{kind}{n}", KINDS[kind], life.log) for n, kind in enumerate(kinds, 1)]
+    life.lab.settle()
+    await life.succeed("change-settings", set=[f"parent_folders={life.lab.root}"])
+    await events.start(life)
+    for target in (TARGET, SPARE):
+        await life.succeed("add-target", name=target, allow=["*"])
+    for _ in range(2):
+        await add_disk(life)
+    await commit(life, life.nodes[0])
+    await life.succeed("snapshot", snapshot=_SNAPSHOTS[0], disks=_group(life))
+    await commit(life, life.nodes[1])
+    await life.succeed("backup", folder=_vault(life), format=random.choice(("vhdx", "vhdx", "raw")))
+    if not life.lab.layout.user:  # a job starts Python, which another user may be unable to read
+        job = {"name": "nightly", "time": time_of_jobs(), "keep": JOB_KEEPS}
+        await life.succeed("add-backup-job", folder=_vault(life), **job)
+
+
+async def _take(life: Cluster, action, seed: int) -> None:
+    """Let the nodes work and change their states, and then act with or without a server."""
+    life.random = Random(seed)
+    if life.view.target(TARGET) is None:  # a recovery has failed
+        return
+    await events.start(life)
+    for node in life.nodes:
+        if _chance(life, 0.55):
+            await commit(life, node)
+        if _chance(life, 0.4):
+            await _change_node(life, node)
+    if _chance(life, 0.4):
+        await life.save_nodes()
+    if _chance(life, 0.15):
+        await life.stop_server(life.random.choice(("SIGTERM", "SIGKILL")))
+        await life.check()
+    await action(life)
+
+
+async def _finish(life: Cluster) -> None:
+    """Bring back whatever is away, so that it is judged too."""
+    if life.site.is_unplugged:
+        await plug(life)
+    await events.start(life)
+    for node in life.nodes:
+        if node.is_away:
+            await _change_node(life, node)
+        await commit(life, node)
+    await life.check()
+
+
+def steps(seed: int, count: int) -> Iterator[Step]:
+    random = Random(seed)
+    others = [random.choice(random.choice(_THEMES)) for _ in range(random.randint(0, 2))]
+    actions = [*random.choice(_THEMES), *others]
+    yield Step(_build, seed)
+    for _ in range(count):
+        yield Step(_take, random.choice(actions), random.randrange(10**9))
+    yield Step(_take, _finish, 0)
