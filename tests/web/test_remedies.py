@@ -31,7 +31,7 @@ PERMITTED = {
     "admin/actions/restore/recovery_messages.py": {"backups restore-server"},
     "admin/actions/restore/restore_server.py": {"notification add"},  # only for the CLI
     "admin/actions/disks/reservations.py": {"reservations"},  # only for the CLI
-    "admin/actions/disks/snapshots.py": {"disk delete-snapshot"},  # for whoever tidies up files
+    "admin/actions/snapshots/take.py": {"disk delete-snapshot"},  # for whoever tidies up files
     "admin/control/other_version.py": {"disk rescue", "status"},  # it cannot reach that server
     "admin/handlers/rescue.py": {"disk clone", "disk rescue"},  # the disk has both buttons
     "admin/jobs/backup_report.py": {"status"},  # the Overview shows the same alert

@@ -11,11 +11,11 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Annotated, ClassVar, Self, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo
 from pydantic.fields import FieldInfo
 
 from ...config.editing.edit import EnteredSize, size_warning
@@ -140,6 +140,16 @@ Description = Annotated[
     Annotated[str, AfterValidator(check_storable)] | None,
     Field(description="A note for administrators, which initiators do not see."),
 ]
+_ONE_OR_MORE = BeforeValidator(
+    lambda value: [value] if isinstance(value, str) else value,
+    json_schema_input_type=str | list[str],
+)
+# The two types must not share a Field, in which pydantic 2.9 stores a model's default.
+_disk_or_list = partial(
+    Field, alias="disk", description="The name of a disk in the config, or a list of names."
+)
+Disks = Annotated[tuple[Text, ...], Field(min_length=1), _ONE_OR_MORE, _disk_or_list()]
+OptionalDisks = Annotated[tuple[Text, ...], _ONE_OR_MORE, _disk_or_list(), Positional()]
 Force = Annotated[
     bool, Field(description="Proceed even if initiators are connected or hold a reservation.")
 ]

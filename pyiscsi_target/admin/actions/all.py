@@ -22,7 +22,6 @@ from .disks.rename import Rename
 from .disks.rescue import RescueDisks
 from .disks.reservations import ClearLostReservations, ClearLostWrites, PurgeRegistrations
 from .disks.resize import Resize
-from .disks.snapshots import ChangeSnapshot, DeleteSnapshot, RevertToSnapshot, TakeSnapshot
 from .notifications import (
     AddNotification,
     ChangeNotification,
@@ -36,6 +35,10 @@ from .restore.restore import RestoreDisk
 from .restore.restore_server import RestoreServer
 from .server_settings import ChangeServer
 from .settings import ChangeDisk
+from .snapshots.change import ChangeSnapshot
+from .snapshots.delete import DeleteSnapshot
+from .snapshots.revert import RevertToSnapshot
+from .snapshots.take import TakeSnapshot
 from .targets.access import Allow, AllowExactName, Deny, DismissDeniedLogin
 from .targets.chap import SetChapSecret
 from .targets.target_settings import ChangeTarget

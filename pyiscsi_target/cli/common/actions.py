@@ -29,9 +29,10 @@ from ...admin.actions.context import ActionContext, Outcome
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.image_files import ImageFiles
 from ...admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_with_snapshot
-from ...admin.actions.disks.snapshots import RevertToSnapshot, TakeSnapshot
 from ...admin.actions.inventory import current_status, list_targets
 from ...admin.actions.result_lines import Advice
+from ...admin.actions.snapshots.revert import RevertToSnapshot
+from ...admin.actions.snapshots.take import TakeSnapshot
 from ...admin.control import ControlError, Json
 from ...admin.control.config_detection import configs_with
 from ...admin.control.validation import describe_error

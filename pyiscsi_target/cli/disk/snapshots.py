@@ -7,8 +7,10 @@ import click
 
 from ...admin.actions.context import ActionContext
 from ...admin.actions.disks.image_files import ImageFiles
-from ...admin.actions.disks.snapshot_selection import images_supporting_snapshots
-from ...admin.actions.disks.snapshots import images_with_snapshots
+from ...admin.actions.disks.snapshot_selection import (
+    images_supporting_snapshots,
+    images_with_snapshots,
+)
 from ...admin.control import Json
 from ...config.model import Config
 from ...config.pipe import base_dir_of

@@ -3,7 +3,7 @@
 from typing_extensions import TypedDict
 
 from ...admin.actions.context import ActionContext
-from ...admin.actions.disks.snapshots import images_with_snapshots
+from ...admin.actions.disks.snapshot_selection import images_with_snapshots
 from ...admin.actions.disks.web_images import DirectoryInfo, free_images, list_directories
 from ...admin.control import Json
 from ...config.editing.notification_settings import FIELDS, stored_settings

@@ -11,7 +11,7 @@ from pyiscsi_target.cli.common.group import Group
 def disk():
     on_demand = {
         "add": "admin.actions.disks.disks:CreateDisk",
-        "snapshot": "admin.actions.disks.snapshots:TakeSnapshot",
+        "snapshot": "admin.actions.snapshots.take:TakeSnapshot",
     }
     return Group("disk", on_demand=on_demand)
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from pyiscsi_target.admin.actions import job_worker
-from pyiscsi_target.admin.actions.disks import snapshots
+from pyiscsi_target.admin.actions.snapshots import action as snapshot_action
 from pyiscsi_target.admin.control.dispatcher import Dispatcher
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
@@ -210,7 +210,7 @@ async def test_private_directory_is_no_internal_error(tmp_path):
     request = {"snapshot": "a", "disk": "data"}
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         page.live.allowed_error = "control_failed"
-        with patch.object(snapshots, "images_with_snapshots", side_effect=denied):
+        with patch.object(snapshot_action, "images_with_snapshots", side_effect=denied):
             assert message in await page.refused("snapshot", **request)
         with patch.object(Dispatcher, "_run", side_effect=denied):
             assert message in await page.refused("snapshot", **request)

@@ -1,1 +1,1 @@
-"""Actions on disks, their images, mappings, snapshots and reservations. Never run in the server."""
+"""Actions on disks, their images, mappings and reservations. Never run in the server."""

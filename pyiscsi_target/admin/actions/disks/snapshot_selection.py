@@ -5,13 +5,14 @@ All functions block.
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
-from ....storage.base import StorageError
+from ....storage.base import StorageError, StorageFault
 from ....storage.images import orphans
 from ....storage.images.snapshot_marks import read_label
 from ....storage.images.snapshots import (
@@ -20,11 +21,36 @@ from ....storage.images.snapshots import (
     why_no_links,
     why_unschedulable,
 )
-from ....storage.schemes import image_path
+from ....storage.schemes import image_path, is_in_ceph
 from ....storage.snapshot_names import snapshot_path
 from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ..configs import reject_drive, require_disk
 from ..context import ActionContext
+
+
+def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> dict[str, Path]:
+    """Return the disks' image files, next to which their snapshots are stored, by disk name.
+
+    `disks` are names or paths. Blocking. Raises ConfigError or UsageError, and StorageError if a
+    disk is a block device.
+    """
+    images = {}
+    for disk in (require_disk(config, path, name) for name in disks):
+        reject_drive(config, path, disk, "does not support snapshots")
+        image = image_path(config.disks[disk].path, base_dir_of(path))
+        if image is None:
+            message = "a RAM disk does not support snapshots"
+            if is_in_ceph(config.disks[disk].path):
+                message = "use Ceph's snapshots for this disk: rbd snap create POOL/IMAGE@NAME"
+            raise config_error(path, ("disks", disk), message)
+        if image.exists() and not image.is_file():
+            message = f'disk "{disk}" does not support snapshots, because it is not an image file'
+            raise StorageError(StorageFault.INVALID, message)
+        images[disk] = image.resolve()  # snapshots are next to the link's target
+    if len(set(images.values())) < len(disks):
+        raise UsageError("the same disk is specified more than once")
+    return images
 
 
 def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:

@@ -18,13 +18,12 @@ from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
 from ...jobs.backup_report import current_seeds
-from ..action import Action, Button, FormField, Text
+from ..action import Action, Button, Disks, FormField, Text
 from ..backups.backups import Folder
 from ..backups.damage import report_new_damage
 from ..backups.web_backups import is_permitted, require_permitted_backup
 from ..configs import require_disk
 from ..context import ActionContext, Outcome
-from ..disks.snapshots import Disks
 from ..disks.together import Alone, repeated, split_refusal
 from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .identity_match import IdentityMatch

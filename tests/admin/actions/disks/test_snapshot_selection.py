@@ -5,7 +5,7 @@ import shlex
 import pytest
 from pydantic import ValidationError
 
-from pyiscsi_target.admin.actions.disks.snapshots import TakeSnapshot
+from pyiscsi_target.admin.actions.snapshots.take import TakeSnapshot
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshot_marks import Label, read_label
 from tests.support.frontends.commands import change, fails, result_of, succeeds

@@ -1,0 +1,1 @@
+"""The actions on snapshots, with or without a running server. They never run in its process."""
