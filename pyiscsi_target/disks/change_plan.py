@@ -70,7 +70,7 @@ class DiskPlan:
     offline: Collection[str]
     """The disks that `config` keeps closed."""
     may_discard_writes: bool
-    """Whether a disk whose open image was deleted may switch to an older copy, losing writes."""
+    """Whether a disk may switch to another file although the server has its only copy."""
 
     # What happens to the disks
     added: tuple[str, ...]

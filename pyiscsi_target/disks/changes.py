@@ -39,7 +39,7 @@ from .identity.records import warn_of_unsaved_record
 from .in_parallel import for_each
 from .lost_files import Fate
 from .offline_disks import is_released, release
-from .reopening import is_endangered, require_reopenable, would_lose_writes
+from .reopening import is_endangered, require_reopenable, would_lose_only_copy
 from .restore_marker import RestoreMarker
 from .served import ServedDisks
 
@@ -70,7 +70,7 @@ async def _require_safe_reopening(disk: ServedDisk, plan: DiskPlan) -> None:
     """Raise StorageError, which names the edit to undo, if reopening could lose the disk."""
     await _require_new_config_opens(disk, plan.config)
     if not plan.may_discard_writes:
-        await _require_no_writes_lost(disk, plan.config.disks[disk.name])
+        await _require_only_copy_kept(disk, plan.config.disks[disk.name])
 
 
 async def _require_new_config_opens(disk: ServedDisk, config: Config) -> None:
@@ -91,13 +91,13 @@ async def _require_new_config_opens(disk: ServedDisk, config: Config) -> None:
         raise StorageError(error.fault, message) from error
 
 
-async def _require_no_writes_lost(disk: ServedDisk, after: DiskConfig) -> None:
-    if await run_in_thread(partial(would_lose_writes, disk, after)):
+async def _require_only_copy_kept(disk: ServedDisk, after: DiskConfig) -> None:
+    if await run_in_thread(partial(would_lose_only_copy, disk, after)):
         undo = "undo the change of path, and " if after.path != disk.config.path else ""
         message = (
-            f'disk "{disk.name}" stays open, because its deleted image has newer writes than'
-            f" {after.path}. To keep them, {undo}run `disk rescue {disk.name}`. To discard"
-            " them, use `reload --force`"
+            f'disk "{disk.name}" stays open, because the server has the only copy of its data, and'
+            f" {after.path} may lack some of it. To keep the data, {undo}run"
+            f" `disk rescue {disk.name}`. To discard it, use `reload --force`"
         )
         raise StorageError(StorageFault.GONE, message)
 
@@ -165,6 +165,8 @@ class DiskChanges:
                 self._disks.opening_together(self.names),
             ):
                 await self._open_added(timeout)
+                if self.plan.removed:  # the caller refuses to close an only copy
+                    await self._disks.notice_lost_files()
                 await self._prepare_served(held)
         except TimeoutError:
             name = next(iter(self._opening), self._current)

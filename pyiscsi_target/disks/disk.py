@@ -57,7 +57,7 @@ _LOST_HINT = (
 )
 _DISCONNECTED_HINT = (
     "its drive was disconnected or unmounted, so unflushed writes may be lost; mount it again, then"
-    " reload the config with `reload --force`"
+    " follow the alert in `status`"
 )
 
 _log = logging.getLogger(__name__)
@@ -262,6 +262,13 @@ class ServedDisk:
     def is_file_lost(self) -> bool:
         """Whether the last probe found that its image or a parent could not be opened again."""
         return bool(self.lost_files)
+
+    @property
+    def only_copies(self) -> list[Path]:
+        """The files that closing the disk would delete, as of the last probe."""
+        if self.why_not_ready is not None or self.has_failed:
+            return []
+        return [file.path for file in self.lost_files if file.is_only_copy]
 
     @property
     def is_disconnected(self) -> bool:

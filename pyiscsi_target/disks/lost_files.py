@@ -1,7 +1,8 @@
 """Finds the open files of a served disk that could not be opened again.
 
 A served disk is its image and its open parents. A file is *lost* if it was moved, replaced or
-deleted, or if its drive was disconnected. The open file may then be the only copy of its data.
+deleted, or if its drive was disconnected. A lost file that has no name left is the *only copy* of
+its data, and closing it deletes it. Moving a file to another drive has that effect too.
 
 A parent does not change, so a copy of it, such as a sync tool makes, is as good as the open file.
 It must have the same length, and pass the child's linkage check.
@@ -64,6 +65,7 @@ class LostFile:
     is_replaced: bool = False  # another file, or changed content, is at its path
     can_rename: bool = False  # the server can move the file back, instead of copying it
     is_redirected: bool = False  # a link now leads somewhere else than when the file was opened
+    is_only_copy: bool = False  # the file has no name, so closing it deletes it
 
     @property
     def is_disconnected(self) -> bool:
@@ -83,7 +85,7 @@ class LostFile:
             case Fate.OVERWRITTEN:
                 return "Shut down the initiators. Copy the original file back, or restore a backup."
             case Fate.DISCONNECTED:
-                return "Mount it again, and reopen the disk with `reload --force`."
+                return "Mount it again, and reopen the disk."
             case Fate.UNKNOWN:
                 return "Check its drive or share and its permissions, and try again."
 
@@ -159,21 +161,22 @@ class OpenFiles:
             if (lost := _examine(file, known[file.name], child, configured)) is not None:
                 yield lost
 
-    def is_older_copy(self, path: Path, lost: LostFile) -> bool:
-        """Return whether a deleted image may have been written since it was copied to `path`.
 
-        A file at the image's own path is taken as a deliberate replacement. Raises OSError.
-        """
-        if lost.file.read_only or lost.fate is not Fate.MISSING or lost.moved_to is not None:
-            return False
-        image = next(iter(self._known.values()))
-        if lost.is_parent or Path(os.path.realpath(path)) == image.real_path:
-            return False
-        original, copy = os.fstat(lost.file.fd), path.stat()
-        resolution_ns = next(
-            step_ns for step_ns in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % step_ns == 0
-        )
-        return original.st_mtime_ns >= copy.st_mtime_ns + resolution_ns
+def is_current_copy(path: Path, image: OpenFile) -> bool:
+    """Return whether `path` is an open image, or a copy that evidently has all of its writes.
+
+    The evidence is the modification time, which a move to another drive preserves. A later time
+    proves nothing, because the image may have been written while it was copied. Raises OSError.
+    """
+    original = os.fstat(image.fd)
+    copy = path.stat()
+    if os.path.samestat(original, copy):
+        return True
+    resolution_ns = next(
+        step_ns for step_ns in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % step_ns == 0
+    )
+    has_same_time = abs(original.st_mtime_ns - copy.st_mtime_ns) < resolution_ns
+    return has_same_time and original.st_size == copy.st_size
 
 
 def _examine(
@@ -197,12 +200,15 @@ def _examine(
             return None
         fate = _fate(file, known, path, moved_to)
         can_rename = _can_rename(file, moved_to)
+        is_only_copy = fate is Fate.MISSING and not _has_name(file, moved_to)
         if child is not None and fate is not Fate.DISCONNECTED:
             may_move = configured is None or os.path.exists(configured)
             if _finds_parent(child, file, may_move=may_move):
                 return None
     except (OSError, StorageError):
-        return LostFile(known.real_path, file, opened, is_parent, _fate_without_path(file))
+        fate = _fate_without_path(file)
+        is_deleted = fate is Fate.MISSING
+        return LostFile(known.real_path, file, opened, is_parent, fate, is_only_copy=is_deleted)
     return LostFile(
         path,
         file,
@@ -213,6 +219,7 @@ def _examine(
         is_replaced=now is not None,
         can_rename=can_rename,
         is_redirected=path != known.real_path,
+        is_only_copy=is_only_copy,
     )
 
 
@@ -223,6 +230,15 @@ def _current_name(file: OpenFile, known: _Known) -> Path | None:
         if not link.name.startswith(".nfs"):  # NFS renames a deleted file until it is closed
             names.append(link)
     return next((name for name in names if file_id(name) == _id_of(known.status)), None)
+
+
+def _has_name(file: OpenFile, moved_to: Path | None) -> bool:
+    """Return whether a file that is not at its path would survive being closed. Raises OSError."""
+    if moved_to is not None:
+        return True
+    # Only Windows' link count is trusted, because NFS and FUSE give a deleted file a hidden name
+    # until it is closed.
+    return sys.platform == "win32" and os.fstat(file.fd).st_nlink > 0
 
 
 def _can_rename(file: OpenFile, moved_to: Path | None) -> bool:

@@ -18,7 +18,7 @@ from ..storage.kept_layers import children_in
 from ..storage.schemes import image_path
 from .backend import Backend
 from .file_checks import require_access
-from .lost_files import Fate, LostFile
+from .lost_files import Fate, LostFile, is_current_copy
 
 
 class Disk(Protocol):
@@ -119,12 +119,15 @@ def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> N
         raise open_error(error, str(error.filename or config.path)) from error
 
 
-def would_lose_writes(disk: Disk, config: DiskConfig) -> bool:
-    """Return whether `config` would swap the deleted, open image for an older copy. Blocking."""
-    path = image_path(config.path, disk.backend.base_dir)
-    if path is None or config.image_format is not disk.config.image_format:
+def would_lose_only_copy(disk: Disk, config: DiskConfig) -> bool:
+    """Return whether reopening the disk with `config` would discard an only copy. Blocking."""
+    store = disk.store
+    if store is None or disk.has_failed:
         return False
-    with suppress(OSError):  # opening the file will report the error
-        lost = disk.find_lost_files()
-        return any(disk.backend.files.is_older_copy(path, file) for file in lost)
-    return False
+    if not any(file.is_only_copy for file in disk.find_lost_files()):
+        return False
+    path = image_path(config.path, disk.backend.base_dir)
+    # A current copy of the image opens only if its parents were copied too.
+    with suppress(OSError):
+        return path is None or not is_current_copy(path, store.open_files()[0])
+    return True

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..config.model import Config
 from ..log import log_event
@@ -21,6 +21,7 @@ from ..scsi.sense import Asc
 from ..scsi.write_cache import change_cache_off_by
 from ..state.store import Document, StateError
 from ..storage.base import StorageError, StorageFault
+from ..storage.file.drives import Drive
 from ..storage.file.workers import Workers
 from ..storage.schemes import is_in_ceph
 from ..storage.unavailable import AbsentStore
@@ -60,6 +61,13 @@ REMINDER_S = 60.0  # between repetitions of that message
 _log = logging.getLogger(__name__)
 
 
+class _Search(NamedTuple):
+    """A search for the lost files on one drive."""
+
+    task: asyncio.Task[None]
+    deadline_s: float  # when callers stop waiting for it
+
+
 class ServedDisks:
     """All disks of the server, by name."""
 
@@ -78,8 +86,7 @@ class ServedDisks:
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._is_probe_deferred = False  # a probe is due when the current batch ends
         self._background: set[asyncio.Task[None]] = set()
-        self._noticing: asyncio.Task[None] | None = None  # the latest search for lost files
-        self._notice_by_s = 0.0  # when callers stop waiting for `_noticing`
+        self._searches: dict[Drive | None, _Search] = {}  # the latest one on each drive
         self._base_dir = base_dir
         self._backup_with = backup_with
         self._reservation_workers = Workers("reservations")
@@ -335,20 +342,26 @@ class ServedDisks:
     async def notice_lost_files(self) -> None:
         """Update each disk's `lost_files`, waiting at most PROBE_TIMEOUT_S.
 
-        If the check of an earlier call is still running, as on a hung disk, no new one is started.
+        Each drive is searched separately, so that one that hangs does not hide the lost files of
+        another. If the search of an earlier call is still running there, no new one is started.
         """
-        disks = [*self.by_name.values()]
+        by_drive: dict[Drive | None, list[ServedDisk]] = {}
+        for disk in self.by_name.values():
+            by_drive.setdefault(disk.backend.drive, []).append(disk)
 
-        def check() -> None:
+        def check(disks: list[ServedDisk]) -> None:
             for disk in disks:
                 if disk.find_lost_files() != disk.lost_files:
                     disk.check_file()
 
         loop = asyncio.get_running_loop()
-        if self._noticing is None or self._noticing.done():
-            self._noticing = asyncio.create_task(run_in_thread(check))
-            self._notice_by_s = loop.time() + PROBE_TIMEOUT_S
-        await asyncio.wait({self._noticing}, timeout=max(0, self._notice_by_s - loop.time()))
+        searches = {drive: old for drive, old in self._searches.items() if not old.task.done()}
+        for drive in by_drive.keys() - searches.keys():
+            task = asyncio.create_task(run_in_thread(partial(check, by_drive[drive])))
+            searches[drive] = _Search(task, loop.time() + PROBE_TIMEOUT_S)
+        self._searches = searches
+        for search in searches.values():
+            await asyncio.wait({search.task}, timeout=max(0, search.deadline_s - loop.time()))
 
     def sizes_bytes(self) -> dict[str, int]:
         """Return the size of each open disk, by name."""
@@ -364,8 +377,8 @@ class ServedDisks:
         Logs the disks that are not responding.
         """
         self.offline.stop()
-        if self._noticing is not None:
-            self._noticing.cancel()
+        for search in self._searches.values():
+            search.task.cancel()
         disks = [*self.by_name.values(), *self.removed]
         closing = {asyncio.create_task(disk.end()): disk.name for disk in disks}
         waiting = set(closing)

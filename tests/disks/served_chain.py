@@ -1,7 +1,9 @@
 """A served disk with two snapshots, and the ways in which it can lose their files."""
 
 import asyncio
+import os
 import shlex
+import shutil
 from contextlib import asynccontextmanager
 
 from pyiscsi_target.admin.control import ask
@@ -94,6 +96,12 @@ async def filled(directory, suffix="vhdx"):
 
 
 def delete(file):
+    file.unlink()
+
+
+def move_to_another_drive(file, target):
+    os.utime(file, (1e9, 1e9))
+    shutil.copy2(file, target)
     file.unlink()
 
 

@@ -35,7 +35,7 @@ from tests.disks.served_chain import (
     trash,
     trash_and_replace,
 )
-from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.commands import fails
 from tests.support.frontends.disk_commands import done
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of
@@ -163,29 +163,6 @@ async def test_rescue_of_one_disk_does_not_give_up_another_that_was_replaced(tmp
             await chain.paste(command)
         assert await chain.alerts() == []
     assert [image.read_bytes()[0] for image in images] == [1, 2]
-
-
-@pytest.mark.slow
-async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
-    monkeypatch.setattr("pyiscsi_target.cli.stop._is_output_visible", lambda: True)
-    async with filled(tmp_path) as chain:
-        chain.one.unlink()
-        assert chain.one.name in await fails("stop", chain.config, status=1, stdin="\n")
-        assert await chain.read() == DATA
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("is_visible", "options"), [(True, ["--json"]), (False, [])])
-async def test_stop_does_not_ask_a_script(tmp_path, monkeypatch, is_visible, options):
-    monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
-    monkeypatch.setattr("pyiscsi_target.cli.stop.is_in_use", lambda directory: False)
-    if is_visible:
-        monkeypatch.setattr("pyiscsi_target.cli.stop._is_output_visible", lambda: True)
-    chain = Chain(tmp_path, "img")
-    async with chain.served():
-        chain.image.unlink()
-        assert "anyway" not in (await succeeds("stop", chain.config, *options)).output
 
 
 @pytest.mark.slow
@@ -472,13 +449,13 @@ async def test_snapshot_with_an_intact_chain_is_restored_and_the_rest_can_be_del
 
 
 @pytest.mark.slow
-async def test_backup_and_clone_save_the_data_and_detach_warns_of_its_loss(tmp_path):
+async def test_backup_and_clone_save_the_data_and_a_forced_detach_warns_of_its_loss(tmp_path):
     async with filled(tmp_path) as chain:
         for file in (chain.one, chain.image):
             file.unlink()
         await chain.succeeds(f"backup {tmp_path}/backups")
         await chain.succeeds("disk clone data copy --no-target")
-        assert chain.image.name in (await chain.succeeds("disk detach data")).stderr
+        assert chain.image.name in (await chain.succeeds("disk detach data --force")).stderr
     for copy in (*tmp_path.glob("backups/2*/**/data.vhdx"), *tmp_path.rglob("copy.vhdx")):
         assert await data_in(copy) == DATA
     assert copy.name == "copy.vhdx"

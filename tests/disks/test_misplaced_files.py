@@ -13,6 +13,7 @@ from tests.disks.served_chain import (
     DATA,
     Chain,
     filled,
+    move_to_another_drive,
     other_image,
 )
 from tests.support.frontends.commands import fails, result_of, succeeds
@@ -22,12 +23,6 @@ from tests.support.servers.live import MIB, config_of
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reveals a moved file")
 
 LATER = b"l" * len(DATA)
-
-
-def move_to_another_drive(file, target):
-    os.utime(file, (1e9, 1e9))
-    shutil.copy2(file, target)
-    file.unlink()
 
 
 @pytest.mark.slow
@@ -128,7 +123,7 @@ async def test_check_of_access_opens_no_file_whose_lock_that_could_release(tmp_p
         assert disk.path not in opened
 
 
-async def test_current_copy_and_replacement_at_the_same_path_need_no_force(tmp_path):
+async def test_current_copy_needs_no_force_but_an_older_one_at_the_same_path_does(tmp_path):
     chain, moved = Chain(tmp_path, "img"), tmp_path / "moved.img"
     async with chain.served():
         await chain.write(0, DATA)
@@ -138,10 +133,10 @@ async def test_current_copy_and_replacement_at_the_same_path_need_no_force(tmp_p
         shutil.copy2(moved, chain.image)
         await chain.write(0, LATER)
         chain.image.replace(moved)
-        (alert,) = await chain.alerts()
-        assert "discard" in alert["remedy"]
-        assert "will be discarded" in await chain.fails("reload --dry-run")
-        await chain.succeeds("reload")
+        assert "disk rescue data" in await chain.fails("reload")
+        assert await chain.read() == LATER
+        assert "will be discarded" in await chain.fails("reload --dry-run --force")
+        await chain.succeeds("reload --force")
         assert await chain.read() == DATA
 
 

@@ -65,7 +65,7 @@ def test_disk_that_has_lost_files_is_rescued_or_restored(windows, run, tmp_path)
 
         snapshot.unlink()
         run("backup", config, backups)
-        run("stop", config)
+        run("stop", config, "--force")
     run("backups", "restore", config, backups, "data")
     assert not snapshot.exists()
     with serving(windows, config) as (_, portal):

@@ -392,6 +392,8 @@ class RestartReport(TypedDict):
     """which initiators are affected and what will not survive, in sentences"""
     harmful: list[str]
     """data in use that would be lost; empty if it is safe to stop"""
+    only_copies: list[str]
+    """the entries of `harmful` for which `stop` refuses, because it would delete a disk's data"""
 
 
 @_described

@@ -28,6 +28,8 @@ from ...server.reload.plan import Finding, Plan, as_restarted, defer_restart, re
 from ...server.reload.reloader import HarmfulReload, Reloader
 from ...state.store import StateError
 from ...storage.base import StorageError
+from ...util.errors import ErrorKind
+from ...util.remedy import Remedy
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError
 from ..control.requests import ReloadRequest
@@ -85,6 +87,8 @@ async def _decide(
     running = server.running.config
     requested, wanted = _as_requested(request, server, loaded)
     await server.disks.probe(first=requested.reopen or ())
+    if running.disks.keys() - wanted.disks.keys():  # a hung drive may have stalled the probe
+        await server.disks.notice_lost_files()
     obstacles = await find_obstacles(requested.plan_disks(wanted, force=request.force))
     reasons = [*obstacles.values()]
     if revokes_access(running, wanted):
@@ -101,6 +105,11 @@ async def _decide(
         may_block = request.offers_force and not request.force
     plan = reloader.plan(config)
     disk_plan = reloader.plan_disks(config, force=request.force)
+    if plan.discarded and request.candidate and not request.force:
+        # A preview fails instead of asking for `force`, so that the web UI does not offer it.
+        disk = plan.discarded[0]
+        error = ControlError(f'disk "{disk}" {_why_kept(disk, request, file, offers_force=False)}')
+        raise error.with_remedy(_rescue(disk, request, file)).of_kind(ErrorKind.IN_USE)
     findings: list[Finding] = []
     if not plan.impossible:
         findings += await reloader.next_logins(config)
@@ -129,7 +138,7 @@ def _as_requested(
 async def _apply(request: ReloadRequest, file: Path, decision: _Decision) -> _Result:
     """Apply the config, unless something prevents that. Raises ControlError."""
     plan = decision.plan
-    needs_force = decision.blocking or (plan.harmful and not request.force)
+    needs_force = decision.blocking or (plan.needs_force and not request.force)
     if request.dry_run or plan.impossible or needs_force:
         return _Result(False, plan, decision.obstacles)
     try:
@@ -145,10 +154,12 @@ async def _report(
     request: ReloadRequest, file: Path, decision: _Decision, result: _Result
 ) -> ReloadResponse:
     plan, applied = result.plan, result.applied
-    override = OR_FORCE if request.offers_force else ""
-    harmful = [] if request.force else [(key, text + override) for key, text in plan.harmful]
-    reasons = [*map(_reason, harmful), *map(why_force, decision.blocking)]
-    harmful += [(finding.key, why_force(finding)) for finding in decision.blocking]
+    harmful = [] if request.force else _harms(request, file, plan)
+    reasons = [*map(_reason, harmful)]
+    for finding in decision.blocking:
+        reason = finding.text.removesuffix(".") if plan.discarded else why_force(finding)
+        reasons.append(reason)
+        harmful.append((finding.key, reason))
     clauses = decision.file_warnings if applied else decision.file_warnings + decision.file_errors
     warnings = [f"{clause[0].upper()}{clause[1:]}." for clause in clauses]
     warnings += failure_warnings(decision.disk_plan, applied=applied)
@@ -170,6 +181,30 @@ async def _report(
         applied=applied,
         logs=not request.dry_run,
     )
+
+
+def _harms(request: ReloadRequest, file: Path, plan: Plan) -> list[Message]:
+    """Return the plan's reasons for requiring `force`, beginning with the only copies."""
+    harms: list[Message] = []
+    for disk in plan.discarded:
+        why = _why_kept(disk, request, file, offers_force=request.offers_force)
+        harms.append((("disks", disk), why))
+    # A `force` that was meant for connected hosts would discard the only copies too.
+    override = OR_FORCE if request.offers_force and not plan.discarded else ""
+    return harms + [(key, text + override) for key, text in plan.harmful]
+
+
+def _why_kept(disk: str, request: ReloadRequest, file: Path, *, offers_force: bool) -> str:
+    """Return why a disk with an only copy is not removed, without the sentence's subject."""
+    discard = " (--force discards it)" if offers_force else ""
+    return (
+        "would be removed, but a file of it was deleted or moved to another drive, and the server"
+        f" has the only copy{discard}; to keep it, first run `{_rescue(disk, request, file)}`"
+    )
+
+
+def _rescue(disk: str, request: ReloadRequest, file: Path) -> Remedy:
+    return Remedy("Rescue the disk", "rescue", {"disk": disk}, request.config or str(file))
 
 
 def _load(request: ReloadRequest, file: Path, running: Config) -> Config:

@@ -9,6 +9,7 @@ from ...server.running_config import RunningConfig
 from .alerts.alert import KINDS, Alert
 from .alerts.disks import DiskAlerts
 from .alerts.lost_disks import LostDisks
+from .alerts.lost_files import with_rescue_first
 from .alerts.reservations import with_safe_purges
 from .alerts.secrets import SecretAlerts
 from .notifier import Notifier
@@ -53,6 +54,7 @@ class ActiveAlerts:
         found += [
             source_alert for source in self._sources for source_alert in source(self.config_file)
         ]
+        found = with_rescue_first(found, self.config_file)
         return sorted(found, key=lambda alert: _ORDER[alert.kind])
 
     def harm(self, disk: ServedDisk) -> str | None:

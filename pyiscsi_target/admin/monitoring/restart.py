@@ -24,6 +24,7 @@ def if_stopped(
     return {
         "lines": lines,
         "harmful": [_with_rescue(alert) for alert in alerts if alert.kind in _LOST_BY_STOP],
+        "only_copies": [_with_rescue(alert) for alert in alerts if alert.is_only_copy],
     }
 
 

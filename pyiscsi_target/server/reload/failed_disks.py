@@ -37,8 +37,8 @@ def failure_warnings(plan: DiskPlan, *, applied: bool) -> Iterator[str]:
         yield warning
     for disk in plan.left_failed:
         yield (
-            f'The storage of disk "{disk.name}" has failed. To reopen the disk, reload the config'
-            " with `reload --force`."
+            f'The storage of disk "{disk.name}" has failed. To reopen the disk, follow the alert in'
+            " `status`."
         )
     for disk in plan.failed:
         if applied and disk.has_failed:

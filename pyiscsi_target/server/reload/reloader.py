@@ -18,6 +18,7 @@ from typing import NamedTuple, Self
 from ...config.model import Config
 from ...disks.change_plan import DiskPlan, plan_disk_changes
 from ...disks.changes import DiskChanges
+from ...disks.disk import ServedDisk
 from ...disks.offline_disks import is_released
 from ...disks.operation_locks import Scope
 from ...disks.served import ServedDisks
@@ -149,8 +150,8 @@ class Reloader:
             served.config,
             config,
             {
-                name: _use(unit, served, self.ignored_reservations)
-                for name, unit in self.disks.units.items()
+                name: _use(disk, served, self.ignored_reservations)
+                for name, disk in self.disks.by_name.items()
             },
             sessions,
         )
@@ -174,7 +175,7 @@ class Reloader:
             missing = self.portals.prepare(config.server.portals)
             async with changes.prepared():
                 plan = self._plan(served, config)  # initiators may have logged in meanwhile
-                if plan.harmful and not force:
+                if plan.needs_force and not force:
                     raise HarmfulReload(plan)
                 # Storing the new IDs frees the port IDs of removed targets, which reservations
                 # refer to. It therefore comes after the other steps that can fail.
@@ -284,7 +285,8 @@ def _names(luns: Mapping[int, LogicalUnit]) -> dict[int, str]:
     return {lun: unit.name for lun, unit in luns.items()}
 
 
-def _use(unit: LogicalUnit, served: _Served, ignored: Collection[str]) -> DiskUse:
+def _use(disk: ServedDisk, served: _Served, ignored: Collection[str]) -> DiskUse:
+    unit = disk.unit
     is_reserved = unit.reserved_by is not None or unit.reservations.reservation is not None
     attentions = unit.attentions
     users = [nexus for nexus in attentions.nexuses if nexus not in attentions.unseen]
@@ -293,4 +295,5 @@ def _use(unit: LogicalUnit, served: _Served, ignored: Collection[str]) -> DiskUs
         initiators=tuple(dict.fromkeys(map(reported_name, users))),
         reserved=is_reserved and unit.name not in ignored,
         is_replaced=unit.name in served.replaced,
+        has_only_copy=bool(disk.only_copies),
     )
