@@ -41,6 +41,8 @@ from ..monitoring.alerts.last_backups import (
 )
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
+# By the path of a backup's image: the current name of its disk, or None if that was deleted.
+_Names = dict[Path, str | None]
 
 RESTORE_FIRST = "If this server replaces a lost one, restore that server first."
 
@@ -59,6 +61,8 @@ class BackupDiskReport(TypedDict):
     format: str
     incremental: bool
     damaged: bool
+    deleted: bool
+    """Whether the server no longer has this disk, although another one may have its name."""
 
 
 class OneBackupReport(TypedDict):
@@ -309,6 +313,7 @@ def _destination(
         unavailable = str(error)
     chains = Chains()
     groups = [] if config is None else disk_groups(config)
+    names = {} if config is None else _current_names(config, backups)
     lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
     has_manifest = any(backup.manifest for backup in backups)
     return {
@@ -320,19 +325,37 @@ def _destination(
         else results.error or results.damage or results.mismatch,
         "last_success": iso_time(results.times_s[-1]) if results.times_s else None,
         "unavailable": unavailable,
-        "backups": [_backup(backup, chains, groups) for backup in backups],
+        "backups": [_backup(backup, chains, groups, names) for backup in backups],
         "kept": kept_backups(config, file, folder, backups),
     }
 
 
-def _only_group(backup: Backup, groups: Sequence[set[str]]) -> list[str]:
+def _current_names(config: Config, backups: Sequence[Backup]) -> _Names:
+    """Return the current name of each image's disk. The result is empty if the state is damaged."""
+    names: _Names = {}
+    with suppress(StateError):
+        current = current_seeds(config)
+        by_seed: dict[str | None, str] = {seed: name for name, seed in current.items() if seed}
+        lost = disks_with_lost_identity(config, backups)
+        for backup in backups:
+            for image in backup.images.values():
+                is_deleted = is_removed(image, current) and image.disk not in lost
+                names[image.path] = None if is_deleted else by_seed.get(image.seed, image.disk)
+    return names
+
+
+def _only_group(backup: Backup, groups: Sequence[set[str]], names: _Names) -> list[str]:
     """Return a backup's disks that are in `groups`, unless they belong to separate ones."""
     mapped = set[str]().union(*groups)
-    disks = [disk for disk in backup.images if disk in mapped]
-    return disks if {*disks[1:]} <= {*companions(groups, disks[:1])} else []
+    now = {disk: names.get(image.path, disk) for disk, image in backup.images.items()}
+    found = {disk: name for disk, name in now.items() if name and name in mapped}
+    current = [*found.values()]
+    return [*found] if {*current[1:]} <= {*companions(groups, current[:1])} else []
 
 
-def _backup(backup: Backup, chains: Chains, groups: Sequence[set[str]]) -> OneBackupReport:
+def _backup(
+    backup: Backup, chains: Chains, groups: Sequence[set[str]], names: _Names
+) -> OneBackupReport:
     manifest, images = backup.manifest, [*backup.images.values()]
     checks = [image.check for image in images if image.check is not None]
     missing = {} if manifest is None else manifest.missing
@@ -368,8 +391,9 @@ def _backup(backup: Backup, chains: Chains, groups: Sequence[set[str]]) -> OneBa
                 "format": image.entry.format,
                 "incremental": image.entry.family != image.manifest.id,
                 "damaged": not image.is_good or image.disk in broken,
+                "deleted": names.get(image.path, image.disk) is None,
             }
             for image in images
         ],
-        "group": _only_group(backup, groups),
+        "group": _only_group(backup, groups, names),
     }

@@ -82,6 +82,25 @@ async def test_restore_selects_the_whole_group_and_refuses_a_part_of_it(lab, bro
 
 
 @pytest.mark.exhaustive
+async def test_restore_selects_a_deleted_disk_and_asks_about_the_rest_of_its_group(lab, browser):
+    await asyncio.to_thread(run, "disk", "add", lab.config, "log", "1MiB")
+    await asyncio.to_thread(run, "backup", lab.config, lab.destination)
+    await asyncio.to_thread(run, "disk", "detach", "log", "--config", lab.config)
+    async with open_page(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        await press(page, "Restore")
+        dialog = page.get_by_role("dialog")
+        selected = dialog.get_by_role("checkbox", checked=True)
+        await expect(selected).to_have_accessible_name("log (deleted)")
+        await press(dialog, "Continue")
+        choices = ["Create a snapshot", "Restore together", "Restore alone"]
+        await expect(dialog.locator(".remedy button")).to_have_text(choices)
+        await press(dialog, "Restore together")
+        await complete(page, {})
+    assert [*load_config(lab.config).disks] == ["data", "log"]
+
+
+@pytest.mark.exhaustive
 async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab, browser):
     async def start_restore(page):
         await go_to(page, "Backups")

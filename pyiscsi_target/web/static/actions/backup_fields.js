@@ -29,6 +29,12 @@ function forEachDisk({ disks = [] }, label, options) {
     ({ label: `${label} of disk "${name}"`, onRequest: true, options: [["", "Automatic"], ...options.map(([key, title]) => [`${name}=${key}`, title])] }));
 }
 
+// If a backup has deleted disks, select only those. The server then asks what to do with the rest of their group.
+function initialDisks(disks, group) {
+  const selected = disks.filter(({ deleted }) => deleted || disks.length === 1);
+  return selected.length ? selected.map(({ name }) => name) : group;
+}
+
 export const BACKUP_CHOICES = {
   "recovery copies": () => ({
     onRequest: true,
@@ -97,10 +103,11 @@ export const BACKUP_CHOICES = {
   }),
 
   "disks of backup": ({ disks, group }) => ({
-    value: disks.length === 1 ? [disks[0].name] : group,
+    value: initialDisks(disks, group),
     checkBoxes: true,
     hint: "A database and its log must be restored together.",
-    options: disks.map(({ name, size_bytes: size, damaged }) => [name, `${name} (${bytes(size)}${damaged ? ", damaged" : ""})`]),
+    options: disks.map(({ name, size_bytes: size, damaged, deleted }) =>
+      [name, `${name} (${deleted ? "deleted" : bytes(size)}${damaged ? ", damaged" : ""})`]),
     none: "This backup has no readable disks.",
   }),
 
