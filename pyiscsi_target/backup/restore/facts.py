@@ -97,7 +97,9 @@ class Survey:
         }
         for connected in self._connected.values():
             accounted.update(connected)
-        self._unknown = [file for file in files if file not in accounted]
+        self._unknown = [
+            file for file in files if file not in accounted and file.image not in taken
+        ]
         self._images = [file.path for file in files if file.snapshot_of is None]
 
     def _read_files(self, paths: Collection[Path]) -> Iterator[_File]:

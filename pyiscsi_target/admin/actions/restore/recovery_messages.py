@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ....backup.catalog import newer_copy
 from ....backup.destination import Backup, Image
-from ....backup.restore.decision import Doubt, Question, SourceDecision, Survivor
+from ....backup.restore.decision import Doubt, Evidence, Question, SourceDecision, Survivor
 from ....backup.restore.search import MAX_ENTRIES, Search
 from ....storage.snapshot_names import parse_snapshot_path
 from ....util import shell
@@ -167,7 +167,7 @@ def passed_over(disk: str, decision: SourceDecision) -> Iterator[str]:
     """Yield warnings about unused survivors that may be newer than the disk's chosen source."""
     files = []
     for survivor in decision.others:
-        if survivor.doubt is Doubt.SNAPSHOT:
+        if survivor.doubt is Doubt.SNAPSHOT and survivor.evidence > Evidence.SIZE:
             yield (
                 f'{describe_doubt(survivor)} To use it, revert disk "{disk}" to it or, if that is'
                 " in another directory, copy it with `disk convert`."

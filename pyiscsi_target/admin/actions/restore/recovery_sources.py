@@ -58,11 +58,13 @@ def newer_data(context: ActionContext, config: Config, name: str, copy: Image) -
     By restoring a single disk, the user has already chosen the backup, so no question is asked.
     """
     state = SurvivingState(config.server.state_dir)
-    disks = {name: state.former_image(copy.backup, copy.disk, copy)}
+    # Survey all disks of the backup, or the files of another lost disk could pass for this one's.
+    images = copy.backup.images
+    disks = {disk: state.former_image(copy.backup, disk, image) for disk, image in images.items()}
     roots = image_directories(config, context.file)
     taken = {Path(file) for file in disk_files(context.file)}
     survey = Survey(disks, config, context.file.absolute().parent, roots, state, taken)
-    survivors = [survivor for survivor in survey.survivors(name) if survivor.path not in taken]
+    survivors = [survivor for survivor in survey.survivors(copy.disk) if survivor.path not in taken]
     decision = decide(DiskFacts(survivors, copy.manifest.time_s), Use.BACKUP)
     return [*messages.passed_over(name, decision), *messages.search_gaps(survey.search)]
 
