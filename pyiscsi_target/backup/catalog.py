@@ -108,6 +108,13 @@ class Catalog:
                 copies.lookalikes.append(image)
         return copies
 
+    def restorable(self, disk: str) -> list[Image]:
+        """Return the copies that a restore would accept: the disk's own, and then a few others."""
+        copies = self.copies(disk, "")
+        namesakes = (copy for copy in copies.namesakes if copy.disk == disk)
+        accepted = (copy for copy in namesakes if yields_identity(disk, self.records, copy))
+        return [*copies.own, *accepted]
+
     def newest_elsewhere(self, disk: str, destination: Path) -> Image | None:
         """Return the newest good copy of a disk in any other destination."""
         identified = (copy for copy in self.copies(disk, "").own if copy.seed is not None)
@@ -182,6 +189,18 @@ class Catalog:
                 f" path has the backup {earlier.copy.backup.path}, from"
                 f" {time_in_message(earlier.copy.manifest.time_s)}. {advice}"
             )
+
+
+def yields_identity(disk: str, records: Records, copy: Image) -> bool:
+    """Return whether a disk whose image is missing adopts the identity of the restored `copy`.
+
+    It does if it has never been served, and its own identity was generated only because the state
+    directory had none. In addition, no disk in `records` may have the copy's identity.
+    """
+    record = records.get(disk)
+    if record is not None and (record.was_served or not record.unconfirmed):
+        return False
+    return copy.seed is not None and all(other.seed != copy.seed for other in records.values())
 
 
 def _has_survived(copy: Image, current: Records) -> bool:

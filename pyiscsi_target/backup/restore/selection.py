@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...config.model import Config
-from ...disks.identity.document import Records
 from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ..destination import Backup, Image, backups_in
 from ..verification import Inform, changed_files
@@ -45,18 +44,6 @@ def own_copies(backup: Backup, config: Config, backups: Sequence[Backup]) -> dic
             copies = copies_of(disk, seed, backups)
             found[disk] = [copy for copy in copies if not seed or copy.seed in (None, seed)]
     return found
-
-
-def yields_identity(disk: str, records: Records, copy: Image) -> bool:
-    """Return whether a disk whose image is missing adopts the identity of the restored `copy`.
-
-    It does if it has never been served, and its own identity was generated only because the state
-    directory had none. In addition, no disk in `records` may have the copy's identity.
-    """
-    record = records.get(disk)
-    if record is not None and (record.was_served or not record.unconfirmed):
-        return False
-    return copy.seed is not None and all(other.seed != copy.seed for other in records.values())
 
 
 def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Candidate]:

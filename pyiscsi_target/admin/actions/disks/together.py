@@ -1,16 +1,24 @@
 """Refuses a restore that would leave the disks of a target at two points in time."""
 
 from collections.abc import Sequence
+from socket import gethostname
 from typing import Annotated
 
 from pydantic import Field
 
+from ....backup.catalog import Catalog, responsive_backups, time_of
+from ....backup.destination import Backup
 from ....config.editing.create import fresh_name
 from ....config.model import Config
+from ....disks.identity.document import IdentityRecord, load_records
+from ....state.store import StateReader
 from ....storage.images.snapshots import list_snapshots
 from ....util.errors import ExpectedError, Undecided
 from ....util.remedy import Remedy
+from ....util.times import time_in_message
+from ...control import Json
 from ...control.requests import describe_disks
+from ...jobs.backup_report import known_destinations
 from ..action import Action
 from ..context import ActionContext
 from .snapshot_selection import images_supporting_snapshots
@@ -37,7 +45,8 @@ def split_refusal(
 ) -> ExpectedError:
     """Return the error for a restore of `disks` that leaves out the `others` of their group.
 
-    `obstacle` is the sentence that says why the whole group cannot be restored, if it cannot.
+    `obstacle` is the sentence that says why the whole group cannot be restored, if it cannot. The
+    error then offers the newest backup that has the whole group.
     """
     named, left_out = describe_disks(disks), describe_disks(others)
     lines = [
@@ -50,10 +59,18 @@ def split_refusal(
         lines.append(f"{purpose}, run: {remedy}")
         remedies.append(remedy)
 
-    if obstacle is not None:
-        lines.append(obstacle)
+    config = context.load()
+    group = [*disks, *others]
+    if obstacle is None:
+        whole = repeated(action, context, "Restore together", disk=group)
     else:
-        config = context.load()
+        lines.append(obstacle)
+        whole = None
+        if backup := _backup_of_group(action, context, config, group):
+            taken = time_in_message(time_of(backup))
+            lines.append(f"The newest backup of all these disks is {backup.path}, from {taken}.")
+            whole = _restore_from(backup, action, context, group)
+    if whole is not None:
         if survivors := _survivors(context, config, others):
             lines.append(
                 f"Restoring {describe_disks(survivors)} too discards the newer data there."
@@ -62,8 +79,6 @@ def split_refusal(
                 offer("To save that data first", snapshot)
             else:
                 lines.append("To save that data first, back it up to another destination.")
-        group = [*disks, *others]
-        whole = repeated(action, context, "Restore together", disk=group)
         offer("To restore the disks together", whole)
     alone = repeated(action, context, "Restore alone", alone=True)
     offer(f"To restore only {named}", alone)
@@ -71,6 +86,46 @@ def split_refusal(
     for remedy in remedies:
         error.with_remedy(remedy)
     return error
+
+
+def _backup_of_group(
+    action: Action, context: ActionContext, config: Config, group: Sequence[str]
+) -> Backup | None:
+    """Return the newest available backup that has a good copy of each disk in `group`."""
+    if action.model_dump().get("name"):  # the user wants to keep the disk that has the old name
+        return None
+    known = known_destinations(config)
+    backups = responsive_backups(known, [config.server.backup_folder], context.inform)
+    catalog = Catalog(backups, load_records(StateReader(config.server.state_dir)))
+    for disk in group:
+        record = catalog.records.get(disk, IdentityRecord())
+        if disk in config.disks and catalog.earlier_disks(disk, config.disks[disk].path, record):
+            return None  # the disk was created empty, so its backups may be blank
+        having = {copy.backup for copy in catalog.restorable(disk) if copy.is_good}
+        backups = [backup for backup in backups if backup in having]
+    return next((backup for backup in backups if not _may_be_of_twin(config, backup)), None)
+
+
+def _may_be_of_twin(config: Config, backup: Backup) -> bool:
+    """Return whether another machine made a backup after this server's last one there."""
+    assert backup.manifest is not None
+    if config.gateways or backup.manifest.host == gethostname():
+        return False
+    known = known_destinations(config).get(backup.path.parent)
+    return known is not None and known.written_s is not None and time_of(backup) > known.written_s
+
+
+def _restore_from(
+    backup: Backup, action: Action, context: ActionContext, group: Sequence[str]
+) -> Remedy:
+    """Return the remedy that restores `group` from a backup, instead of what `action` uses."""
+    arguments: Json = {"folder": str(backup.path), "disk": group}
+    # The user's --force may have been given only for connected initiators.
+    if any(action.model_dump(include={"force", "connected"}).values()):
+        arguments["connected"] = True
+    if context.dry_run and not context.from_web_ui:
+        arguments["dry_run"] = True
+    return Remedy("Restore the backup", "restore-disk", arguments, str(context.file))
 
 
 def _survivors(context: ActionContext, config: Config, disks: Sequence[str]) -> list[str]:

@@ -27,9 +27,8 @@ that of the backed-up disk.
 from enum import Enum
 from functools import cached_property
 
-from ....backup.catalog import Catalog, Order, all_backups
+from ....backup.catalog import Catalog, Order, all_backups, yields_identity
 from ....backup.destination import Image
-from ....backup.restore.selection import yields_identity
 from ....config.model import Config
 from ....disks.identity.document import IdentityRecord, load_records
 from ....disks.identity.identities import identity_of

@@ -8,6 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+from ....backup.catalog import first_good
 from ....backup.destination import (
     Backup,
     Image,
@@ -31,6 +32,7 @@ from ..backups.backups import existing_backups
 from ..backups.twins import this_server, twin_backup
 from ..configs import listed
 from ..context import ActionContext
+from .identity_match import IdentityMatch
 from .other_copies import where_else
 
 
@@ -142,6 +144,15 @@ class Sources:
             if image.seed is None or record.had_seed(image.seed, image.manifest.time_s)
         ]
 
+    def _other_versions(self, disk: str, backups: Sequence[Backup]) -> list[Image]:
+        """Return the copies in `backups` of the very disk that the requested copy was made of."""
+        seed = self.copies[disk][0].seed
+        copies = self._copies(disk, backups)
+        if seed is None or any(copy.seed == seed for copy in copies):
+            return copies
+        # The user has specified a copy of an earlier disk. Those of the current disk may be blank.
+        return [copy for copy in copies_of(disk, seed, backups) if copy.seed == seed]
+
     @cached_property
     def _names_by_seed(self) -> dict[str | None, str]:
         return {seed: name for name, seed in self._seeds.items() if seed}
@@ -207,7 +218,7 @@ class Sources:
     ) -> Backup | None:
         """Return the newest of `backups`, or in the destination, that has all disks intact."""
         backups = backups or self._neighbors
-        copies = [self._copies(disk, backups) for disk in self.copies]
+        copies = [self._other_versions(disk, backups) for disk in self.copies]
 
         def is_intact(copy: Image) -> bool:
             if self._context.is_web_preview:
@@ -239,13 +250,26 @@ class Sources:
         return [name for name in others if name not in disks or disks[name].is_in_target_snapshots]
 
     def lacking_in(self, backup: Backup, disks: Sequence[str]) -> list[str]:
-        """Return those of `disks` that have no good copy in a backup."""
+        """Return those of `disks` that have no good copy in a backup.
+
+        A copy with another WWN counts if its disk would adopt that, or if a requested copy has
+        another WWN too, as after the state was lost.
+        """
+        requested = self.in_backup(backup)
+        accepts_foreign = any(self._is_foreign(source.name, source.copy) for source in requested)
 
         def has_copy(disk: str) -> bool:
-            copies = self._copies(disk, self._neighbors)
-            return any(copy.backup.path == backup.path and copy.is_good for copy in copies)
+            copy = first_good(self._copies(disk, [backup]))
+            return copy is not None and (accepts_foreign or not self._is_foreign(disk, copy))
 
         return [disk for disk in disks if not has_copy(disk)]
+
+    def _is_foreign(self, disk: str, copy: Image) -> bool:
+        """Return whether a copy may overwrite a disk only with --force."""
+        if disk not in self.config.disks:
+            return False
+        match = IdentityMatch(self.config, disk, copy, is_specified=True)
+        return bool(match.why_foreign(self._seeds[disk])) and not match.adoption(is_new_image=True)
 
     def explain(self, backup: Backup) -> None:
         """Tell the user about renamed disks, and about a backup that another host has made."""

@@ -24,7 +24,6 @@ from ....backup.catalog import (
     without_backups,
 )
 from ....backup.destination import LOCK, Backup, Image, may_exist
-from ....backup.restore.selection import yields_identity
 from ....config.model import Config
 from ....disks.identity.document import IdentityRecord, load_records
 from ....disks.served import ServedDisks
@@ -343,7 +342,7 @@ def _find(
     available = Catalog(backups, records)
     images = {}
     for disk, image in missing.items():
-        copy = _copy_to_restore(disk, config, available)
+        copy = first_good(available.restorable(disk))
         snapshot = None
         # The server cannot revert a volatile disk to a snapshot.
         if not config.disks[disk].is_volatile:
@@ -412,14 +411,6 @@ def _is_lost(image: Path, names: SimilarNames) -> bool:
     if may_exist(image) or image.is_symlink() or image.is_relative_to("/dev"):
         return False
     return not missing_mount(image) and not any(names.of(image))
-
-
-def _copy_to_restore(disk: str, config: Config, catalog: Catalog) -> Image | None:
-    """Return the newest good copy that a restore would accept, which excludes most namesakes."""
-    copies = catalog.copies(disk, config.disks[disk].path)
-    namesakes = (copy for copy in copies.namesakes if copy.disk == disk)
-    accepted = (copy for copy in namesakes if yields_identity(disk, catalog.records, copy))
-    return first_good(copies.own) or first_good(accepted)
 
 
 def _newer_snapshot(image: Path, copy: Image | None) -> Snapshot | None:

@@ -157,7 +157,8 @@ def test_refusal_of_a_dry_run_prints_dry_runs(lab):
     assert lab.days() == ["tuesday", "tuesday"]
 
 
-def test_refusal_offers_only_alone_if_another_disk_lacks_the_copy(lab):
+def test_refusal_offers_only_alone_if_another_disk_lacks_the_copy(tmp_path):
+    lab = Database(tmp_path)
     lab.back_up("--disk", "data")
     lab.run("disk", "snapshot", "tuesday", "data")
     for words in (("backups", "restore", lab.destination), ("disk", "restore", "tuesday")):
