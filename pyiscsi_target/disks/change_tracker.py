@@ -8,7 +8,8 @@ therefore reads the whole disk. Block devices and Ceph images have no fingerprin
 
 A local writer, such as a loop device, changes the image unseen at any time. The disk therefore has
 no bitmaps from the first probe that sees such a writer until the first probe that sees none. A
-writer that came and went between two probes is noticed because it has closed the file.
+writer that came and went between two probes is noticed because it has closed the file. If Linux
+refuses the watch for that, no bitmap is trusted until the disk is opened again.
 """
 
 import asyncio
@@ -70,7 +71,7 @@ class ChangeTracker:
         # The unit's command count and the image's `_modification_of` when the disk was opened
         self._at_open: tuple[int, tuple[int, int] | None] = 0, None
         self._watch: int | None = None  # of the image, in `CLOSED_WRITERS`
-        self._closed_writers = 0  # the count of that watch that the bitmaps account for
+        self._closed_writers: int | None = 0  # the watch's count that the bitmaps account for
 
     @property
     def is_being_copied(self) -> bool:
@@ -150,9 +151,9 @@ class ChangeTracker:
                 self._filter = None
 
     def _collect(self) -> None:
-        """Move the most recent changes into every bitmap, or drop them after an unseen write."""
+        """Move the most recent changes into every bitmap, or drop them if a write may be unseen."""
         closed_writers = CLOSED_WRITERS.count(self._watch)
-        if closed_writers != self._closed_writers:
+        if closed_writers is None or closed_writers != self._closed_writers:
             self._bitmaps, self._closed_writers = {}, closed_writers
         if self._filter is None:
             return
@@ -214,8 +215,8 @@ class ChangeTracker:
         parents, self._parents = _parents(store), {}
         try:
             self._at_open = self._unit.statistics.commands, await _modification_of(store)
-            if (descriptor := store.locked_fd) is not None:
-                self._watch = await run_in_thread(partial(CLOSED_WRITERS.watch, descriptor))
+            if open_files := store.open_files():
+                self._watch = await run_in_thread(partial(CLOSED_WRITERS.watch, open_files[0].fd))
                 self._closed_writers = CLOSED_WRITERS.count(self._watch)
             with suppress(OSError):
                 if parents:

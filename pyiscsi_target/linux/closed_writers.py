@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from threading import Lock
 
+FAILED = -1  # in place of a watch
+
 _CLOSED_AFTER_WRITING = 0x8  # IN_CLOSE_WRITE
 _OVERFLOW = 0x4000  # IN_Q_OVERFLOW: events were lost
 _REMOVED = 0x8000  # IN_IGNORED: the file or its file system is gone
@@ -36,7 +38,10 @@ class ClosedWriters:
         self._lock = Lock()
 
     def watch(self, fd: int) -> int | None:
-        """Watch an open file until it is deleted. Returns None if that is impossible. Blocking."""
+        """Watch an open file until it is deleted. Blocking.
+
+        Returns None on other systems, and FAILED if Linux refuses, as at the user's limit.
+        """
         if sys.platform != "linux":
             return None
         library = ctypes.CDLL(None)
@@ -46,20 +51,25 @@ class ClosedWriters:
         path = b"/proc/self/fd/%d" % fd
         watch: int = library.inotify_add_watch(self._fd, path, _CLOSED_AFTER_WRITING)
         if watch < 0:
-            return None
+            return FAILED
         with self._lock:
             self._counts.setdefault(watch, 0)
         return watch
 
-    def count(self, watch: int | None) -> int:
-        """Return a number that changes whenever a writer closes the watched file."""
+    def count(self, watch: int | None) -> int | None:
+        """Return a number that changes whenever a writer closes the watched file.
+
+        Returns None if the watch has failed or ended, so that writers go unnoticed.
+        """
         if watch is None:
             return 0
+        if watch == FAILED:
+            return None
         with self._lock:
             with suppress(BlockingIOError):
                 while True:
                     self._record(os.read(self._fd, _EVENTS_BYTES))
-            return self._counts.get(watch, -1)
+            return self._counts.get(watch)
 
     def _record(self, data: bytes) -> None:
         for watch, mask, _ in inotify_events(data):

@@ -1,6 +1,7 @@
 """Backups of a running server, and restoring them as another server."""
 
 import asyncio
+import ctypes
 import os
 import shutil
 import sys
@@ -29,6 +30,7 @@ from pyiscsi_target.backup import verification, writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.linux import closed_writers
 from pyiscsi_target.linux.closed_writers import CLOSED_WRITERS
 from pyiscsi_target.storage.base import StorageFault
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
@@ -290,14 +292,40 @@ async def test_a_backup_fails_if_the_server_leaves_out_a_piece(tmp_path, monkeyp
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs inotify")
-async def test_backup_reads_the_whole_disk_after_another_program_has_written_to_it(tmp_path):
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_backup_reads_the_whole_disk_after_another_program_has_written_to_it(
+    tmp_path, read_only
+):
     (tmp_path / "disk.img").write_bytes(OLD)
-    async with serving(config_of(tmp_path, disks=ONE), tmp_path):
+    disks = {"disk": {**ONE["disk"], "read_only": read_only}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
         await back_up(tmp_path, "--format", "vhdx")
         with open(tmp_path / "disk.img", "r+b") as file:  # noqa: ASYNC230 - another program
             file.write(b"unseen")
         await back_up(tmp_path)
         assert (await newest_content(tmp_path)).startswith(b"unseen")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs inotify")
+@pytest.mark.parametrize("call", ["inotify_init1", "inotify_add_watch"])
+async def test_backup_reads_the_whole_disk_if_the_image_cannot_be_watched(
+    tmp_path, monkeypatch, call
+):
+    (tmp_path / "disk.img").write_bytes(OLD)
+    config = config_of(tmp_path, disks=ONE)
+    async with serving(config, tmp_path):  # this server saves its bitmaps for the next one
+        await back_up(tmp_path, "--format", "vhdx")
+    library = ctypes.CDLL(None)
+    setattr(library, call, lambda *arguments: -1)
+    monkeypatch.setattr(closed_writers, "ctypes", SimpleNamespace(CDLL=lambda name: library))
+    if call == "inotify_init1":
+        monkeypatch.setattr(CLOSED_WRITERS, "_fd", -1)
+    async with serving(config, tmp_path):
+        for data in (b"unseen", b"unseen again"):
+            with open(tmp_path / "disk.img", "r+b") as file:  # noqa: ASYNC230 - another program
+                file.write(data)
+            await back_up(tmp_path)
+            assert (await newest_content(tmp_path)).startswith(data)
 
 
 async def test_the_weekly_full_read_corrects_an_untracked_change_and_alerts(tmp_path, monkeypatch):
