@@ -52,6 +52,8 @@ UNFINISHED, REMOVED = ".unfinished", ".removed"
 REMOVING = ".removing"
 # Followed by a disk's name, this marks a copy that --keep no longer has to retain.
 RELEASED = ".released-"
+# Marks the last backup of a server that has found a twin's, so that --keep spares it.
+SPARED = ".spared"
 LOCK, VERIFY_LOCK = ".lock", ".verifying"
 
 _NAME, _TIME_FORMAT = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ"), "%Y-%m-%dT%H-%M-%SZ"

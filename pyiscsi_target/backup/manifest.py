@@ -94,8 +94,9 @@ class OmittedKey(BaseModel):
 class Writer(BaseModel):
     """The server that has made a backup. Earlier releases recorded none of this."""
 
-    machine: list[str] = []  # see `this_machine`
-    state: str | None = None  # the file mark of its state directory
+    state: str | None = None  # the `lasting_mark` of its state directory
+    # Whether the server has stored the backup's ID. None if its release stored no IDs.
+    has_recorded_id: bool | None = None
 
 
 class Manifest(BaseModel):

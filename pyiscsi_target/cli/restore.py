@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import click
 
+from ..admin.actions.backups.twins import require_unambiguous
 from ..admin.control.command_line import command_line
 from ..admin.hosting.file_advice import space_limit_warnings
 from ..backup.destination import local_directory
@@ -87,6 +88,7 @@ def restore(
     if any(map(is_original, directory.resolve().parents)):
         message = "is inside a backup, and would be deleted with it; use another directory"
         raise UsageError(f"{directory}: {message}")
+    require_unambiguous(None, source)
     if not (yes or as_copy or dry_run):
         click.confirm(_QUESTION, abort=True, err=True)
     options = RestoreOptions(

@@ -6,6 +6,8 @@ from pathlib import Path
 
 from ..linux.mount_table import why_unmounted
 from .base import StorageError, StorageFault
+from .file.file_mark import file_mark
+from .file.file_system import keeps_inode_numbers
 from .file.new_file import TEMPORARY_PREFIX
 
 
@@ -35,3 +37,13 @@ def require_writable(directory: Path) -> None:
 def nearest_existing(directory: Path) -> Path:
     """Return the directory, or its nearest ancestor that exists."""
     return next(filter(os.path.exists, (directory, *directory.parents)), directory)
+
+
+def lasting_mark(directory: Path) -> str | None:
+    """Return a directory's mark, or None if its file system may change that at the next mount.
+
+    The result is "" for a missing directory that will have a lasting mark. Blocking.
+    """
+    if not keeps_inode_numbers(nearest_existing(directory)):
+        return None
+    return file_mark(directory) or ""

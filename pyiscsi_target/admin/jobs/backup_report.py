@@ -34,9 +34,12 @@ from ...util.times import time_in_message
 from ..control.command_line import command_line
 from ..monitoring.alerts.last_backups import (
     INTERRUPTED,
+    Owner,
     Results,
+    backups_of,
     destinations_of,
     load_results,
+    owners_of,
     running_lock,
 )
 
@@ -45,6 +48,13 @@ Status = Literal["ok", "incomplete", "damaged", "unreadable"]
 _Names = dict[Path, str | None]
 
 RESTORE_FIRST = "If this server replaces a lost one, restore that server first."
+
+_WHY_SPARED = {
+    Owner.TWIN: "were made by a copy of the server, or before it was reverted to a checkpoint",
+    Owner.OTHER_DIRECTORY: "were made with another state directory, as before a move or a recovery",
+    Owner.OTHER_HOST: "were made under another host name",
+    Owner.REFUSED_SERVER: "a server has marked as its last, because its copy also backs up here",
+}
 
 # The report of a new backup mentions its space usage only if that is notably larger than the data
 # written. The difference must exceed both of these limits.
@@ -93,6 +103,14 @@ class KeptReport(TypedDict):
     remedy: str
 
 
+class SparedReport(TypedDict):
+    """Backups that do not expire, because they may be those of another server."""
+
+    backups: list[str]
+    reason: str
+    remedy: str
+
+
 class DestinationReport(TypedDict):
     """A directory of backups, which are listed newest first.
 
@@ -107,6 +125,7 @@ class DestinationReport(TypedDict):
     unavailable: str | None
     backups: list[OneBackupReport]
     kept: list[KeptReport]
+    spared: list[SparedReport]
 
 
 class BackupReport(TypedDict):
@@ -200,9 +219,11 @@ def kept_backups(
             current = current_seeds(config)
             lost = disks_with_lost_identity(config, backups)
             awaits_recovery = may_await_recovery(config, folder, backups)
+    owners = owners_of(config, backups)
     reports: list[KeptReport] = []
     for images in copies_by_identity(backups):
         last, removed = images[0], is_removed(images[0], current)
+        can_release = True
         if not removed and (
             last.disk in manifest.excluded or (last.backup is newest and last.is_good)
         ):
@@ -222,6 +243,9 @@ def kept_backups(
             about = f'{"an earlier" if last.disk in current else "the removed"} disk "{last.disk}"'
             words = ("backups", "forget", str(file or "CONFIG"), str(folder), "--disk", last.disk)
             remedy = f"If you no longer need them, run `{command_line(*words)}`."
+            if all(owners[copy.backup] is not Owner.THIS_SERVER for copy in images):
+                can_release = False
+                remedy = "If you no longer need them, delete these backups."
         elif last.seed is None:
             about = f'a disk "{last.disk}" of unknown identity'
             remedy = "If you no longer need them, delete these backups."
@@ -238,13 +262,43 @@ def kept_backups(
             reports.append(
                 {
                     "disk": last.disk,
-                    "removed": removed,
+                    "removed": removed and can_release,
                     "backups": kept,
                     "reason": reason,
                     "remedy": remedy,
                 }
             )
     return reports
+
+
+def spared_backups(
+    config: Config | None, file: Path | str | None, backups: Sequence[Backup]
+) -> list[SparedReport]:
+    """Explain which backups never expire because of their owner, and how to delete them."""
+    owners = owners_of(config, backups)
+    reports: list[SparedReport] = []
+    for owner, why in _WHY_SPARED.items():
+        if spared := backups_of(owner, owners):
+            delete = command_line("backups", "delete", str(file or "CONFIG"), str(spared[-1].path))
+            reports.append(
+                {
+                    "backups": [backup.path.name for backup in spared],
+                    "reason": f"Retention spares the backups that {why}.",
+                    "remedy": f"If no server needs them, delete each, beginning with `{delete}`.",
+                }
+            )
+    return reports
+
+
+def spared_space_advice(config: Config, file: Path | str, backups: Sequence[Backup]) -> str:
+    """Return the advice for a full destination that has spared backups, or "" if it has none."""
+    reports = spared_backups(config, file, backups)
+    if not reports:
+        return ""
+    count = sum(len(report["backups"]) for report in reports)
+    which = "1 backup that never expires" if count == 1 else f"{count} backups that never expire"
+    texts = [f"{report['reason']} {report['remedy']}" for report in reports]
+    return " ".join([f"Space there is taken by {which}.", *texts])
 
 
 def describe_new_backup(new: Backup, *, is_sparse: bool) -> Iterator[str]:
@@ -327,6 +381,7 @@ def _destination(
         "unavailable": unavailable,
         "backups": [_backup(backup, chains, groups, names) for backup in backups],
         "kept": kept_backups(config, file, folder, backups),
+        "spared": spared_backups(config, file, backups),
     }
 
 

@@ -28,6 +28,19 @@ def file_mark(path: Path) -> str | None:
     return f"{status.st_ino}-{birth or _birth_ns(path) or 0}"
 
 
+def is_same_mark(first: str | None, second: str | None) -> bool:
+    """Compare two marks, even if only one has a creation time.
+
+    Whether that time is available also depends on Python's version, and on a container's filters.
+    """
+    if first is None or second is None:
+        return first == second
+    first_inode, _, first_birth = first.partition("-")
+    second_inode, _, second_birth = second.partition("-")
+    lacks_birth = "0" in (first_birth, second_birth)
+    return first_inode == second_inode and (lacks_birth or first_birth == second_birth)
+
+
 def creation_time_s(path: Path) -> float | None:
     """Return when a file was created, if its file system records that. Blocking. Raises OSError."""
     if birth_ns := getattr(path.stat(), "st_birthtime_ns", None) or _birth_ns(path):

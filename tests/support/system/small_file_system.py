@@ -41,10 +41,7 @@ def small_file_system(
     mounted = directory / f"mounted-{kind}"
     mounted.mkdir()
     subprocess.run([*command, str(image)], check=True, capture_output=True)
-    driver = ["-t", "exfat-fuse"] if kind == "exfat" and tool("mount.exfat-fuse") else []
-    done = subprocess.run(
-        ["mount", *driver, "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
-    )
+    done = subprocess.run(_mount_command(image, mounted), capture_output=True, text=True)
     if done.returncode:
         pytest.skip(f"needs a kernel with {kind}")
     try:
@@ -63,7 +60,12 @@ def remount(mounted: Path) -> None:
     copy = image.with_suffix(".copy")
     subprocess.run(["cp", "--sparse=always", image, copy], check=True)
     copy.replace(image)
-    subprocess.run(["mount", "-o", "loop", str(image), str(mounted)], check=True)
+    subprocess.run(_mount_command(image, mounted), check=True)
+
+
+def _mount_command(image: Path, mounted: Path) -> list[str]:
+    driver = ["-t", "exfat-fuse"] if image.stem == "exfat" and tool("mount.exfat-fuse") else []
+    return ["mount", *driver, "-o", "loop", str(image), str(mounted)]
 
 
 def fill_up(directory: Path) -> None:

@@ -31,6 +31,7 @@ from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
 from .backup_removal import delete_backup, release_disk
 from .damage import damage_summary, describe_damage, problems_in, report_damage, with_relatives
+from .twins import disputed_backups, forget_twins
 from .web_backups import is_permitted, is_permitted_backup, outside_config
 
 Folder = Annotated[Text, FormField("Destination or backup")]
@@ -157,7 +158,8 @@ class ForgetDestination(Action):
     """Forget the destination FOLDER: clear its alerts and stop tracking changes for it.
 
     No backup is deleted, except an unfinished one. A later backup to FOLDER reads the disks
-    completely.
+    completely. If a copy of this server has also backed up there, this server may use FOLDER
+    again, and the backups that were marked when it was refused can expire.
 
     With --disk, only a removed disk is forgotten. The next backup with --keep then begins by
     deleting the backups that were kept for that disk alone.
@@ -189,7 +191,9 @@ class ForgetDestination(Action):
         if folder not in known:
             folder = local_directory(self.folder)
         is_allowed = not context.from_web_ui or is_permitted(config, folder)
-        if folder not in known and not (is_allowed and has_unfinished(folder)):
+        if folder not in known and not (
+            is_allowed and (has_unfinished(folder) or disputed_backups(config, folder))
+        ):
             others = ", ".join(map(str, known)) or "none"
             message = f"{folder}: is not a known destination; the server knows: {others}"
             raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
@@ -203,6 +207,7 @@ class ForgetDestination(Action):
         if folder in known:
             with suppress(NotRunning):
                 ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
+        forget_twins(context, config, disputed_backups(config, folder))
         if is_allowed:
             remove_unfinished(folder)
         line = f"Forgot the destination {folder}. Its backups were not deleted."

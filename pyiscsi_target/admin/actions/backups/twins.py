@@ -1,91 +1,108 @@
-"""Tells this server's backups from those of a copy that runs on another machine.
+"""What commands do about the backups of a twin, which `owners_of` recognizes. Everything blocks."""
 
-Such a *twin* has the same disk identities, and may share a destination. Until both have written
-there, it cannot be told from a server that has moved. Retention therefore never deletes a backup of
-another machine. A server that finds one that is newer than its own last backup has a live twin,
-and refuses the destination. All functions block.
-"""
-
+import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
 from pathlib import Path
-from socket import gethostname
 
-from ....backup.destination import Backup
-from ....backup.manifest import Manifest, Writer
+from ....backup.destination import SPARED, Backup, backups_in, is_backup
+from ....backup.manifest import write_private
+from ....backup.retention import expired
 from ....config.model import Config
-from ....server.identity.clone_detection import this_machine
-from ....server.local_addresses import in_container
 from ....storage.base import StorageError, StorageFault
-from ....storage.file.file_mark import file_mark
+from ....util.durability import sync_directory
+from ....util.errors import ExpectedError
+from ....util.files import remove_tree
+from ....util.os_errors import reason
 from ....util.remedy import Remedy
-from ...jobs.backup_report import current_seeds, known_destinations
+from ...monitoring.alerts.last_backups import Owner, backups_of, is_marked, owners_of, report
+from ..context import ActionContext
 
 
-@dataclass(frozen=True, slots=True)
-class Server:
-    """What tells this server from a twin."""
+def require_no_twin(context: ActionContext, owners: dict[Backup, Owner]) -> None:
+    """Raise StorageError if a twin backs up to a destination, and mark this server's last backup.
 
-    config: Config
-    writer: Writer
-
-    def is_foreign(self, manifest: Manifest) -> bool:
-        """Return whether a backup was made on another machine, with another state directory."""
-        if self.config.gateways:  # both are one server, whose state is in Ceph
-            return False
-        moves = self.config.server.moves
-        is_other_host = manifest.host != gethostname()
-        then, now = manifest.writer, self.writer
-        if then is None:  # earlier releases recorded only the host name
-            return is_other_host and not (moves or in_container())
-        if then.machine and now.machine and then.machine != now.machine and not moves:
-            return True
-        # A new container or a failover has another host name, but the very same state directory.
-        return is_other_host and (now.state is None or then.state != now.state)
-
-
-def this_server(config: Config) -> Server:
-    writer = Writer(machine=[*this_machine()], state=file_mark(config.server.state_dir))
-    return Server(config, writer)
-
-
-def twin_backup(config: Config, destination: Path, backups: Sequence[Backup]) -> Manifest | None:
-    """Return the manifest of a backup that a twin has made since this server's last one."""
-    known = known_destinations(config).get(destination)
-    if known is None or known.written_s is None:
-        return None
-    server, seeds = this_server(config), {*current_seeds(config).values()}
-    for backup in backups:
-        manifest = backup.manifest
-        if manifest is None or manifest.time_s <= known.written_s:
-            continue
-        has_same_disks = not seeds.isdisjoint(backup.seeds.values())
-        if has_same_disks and server.is_foreign(manifest):
-            return manifest
-    return None
-
-
-def require_no_twin(
-    config: Config, file: Path, destination: Path, backups: Sequence[Backup]
-) -> None:
-    """Raise StorageError if a twin backs up to the destination."""
-    if (manifest := twin_backup(config, destination, backups)) is None:
+    The destination must be locked, except in a dry run, which marks nothing.
+    """
+    if not (twins := backups_of(Owner.TWIN, owners)):
         return
+    if not context.dry_run:
+        _mark(context, [backup for backup in owners if backup not in twins])
+    destination, manifest = twins[0].path.parent, twins[0].manifest
+    assert manifest is not None
     arguments = {"folder": str(destination)}
-    forget = Remedy("Forget destination", "forget-destination", arguments, str(file.absolute()))
+    file = str(context.file.absolute())
+    forget = Remedy("Forget destination", "forget-destination", arguments, file)
     raise StorageError(
         StorageFault.INVALID,
         f"{destination}: a copy of this server on {manifest.host} also backs up there, so use"
-        f" another directory; or if that copy no longer runs, run: {forget}",
+        " another directory; or if that copy no longer runs, or this server was reverted to a"
+        f" checkpoint, run: {forget}",
     ).with_remedy(forget)
 
 
-def foreign_backups(config: Config, backups: Sequence[Backup]) -> dict[Path, str]:
-    """Return the backups of other machines, each with the reason why retention keeps it."""
-    server = this_server(config)
+def _mark(context: ActionContext, backups: Sequence[Backup]) -> None:
+    """Mark the newest backup, and those with the last good copy of a disk that it lacks."""
+    older = expired(backups, 1)
+    for backup in backups:
+        if backup in older or is_marked(backup):
+            continue
+        try:
+            write_private(backup.path / SPARED, b"")
+            sync_directory(backup.path)
+        except OSError as error:
+            text = f"{backup.path} cannot be marked ({reason(error)}), so the copy may delete it."
+            context.inform(logging.WARNING, text)
+
+
+def why_not_default(twin: Backup) -> str:
+    """Return why a restore uses a twin's backup only if the user specifies it."""
+    assert twin.manifest is not None
+    return (
+        f"{twin.path} was made by a copy of the server on {twin.manifest.host}, or before the"
+        " server was reverted to a checkpoint; to use it anyway, specify that path"
+    )
+
+
+def require_unambiguous(config: Config | None, folder: Path) -> None:
+    """Raise ExpectedError if `folder` is a destination from which a restore could use a twin's."""
+    if is_backup(folder):
+        return
+    owners = owners_of(config, backups_in(folder))
+    if not (twins := backups_of(Owner.TWIN, owners)):
+        return
+    message = f"nothing was restored: {why_not_default(twins[0])}"
+    if others := [backup for backup in owners if backup not in twins]:
+        message += f". To use the last backup before those of the copy, specify {others[0].path}"
+    raise ExpectedError(message)
+
+
+def disputed_backups(config: Config, folder: Path) -> dict[Backup, Owner]:
+    """Return the backups in a destination that are marked or a twin's, if it can be read."""
+    owners = {}
+    if not is_backup(folder):
+        with suppress(StorageError):
+            owners = owners_of(config, backups_in(folder))
     return {
-        backup.path: f"it was made on another machine, {backup.manifest.host}; if that server no"
-        " longer needs it, delete it yourself"
-        for backup in backups
-        if backup.manifest is not None and server.is_foreign(backup.manifest)
+        backup: owner
+        for backup, owner in owners.items()
+        if owner is Owner.TWIN or is_marked(backup)
     }
+
+
+def forget_twins(context: ActionContext, config: Config, disputed: dict[Backup, Owner]) -> None:
+    """Let this server continue after the `disputed_backups`, and remove their markers.
+
+    Raises ControlError and StateError.
+    """
+    if twins := backups_of(Owner.TWIN, disputed):
+        assert twins[0].manifest is not None
+        destination, ids = twins[0].path.parent, [twins[0].manifest.id]
+        report(config.server.state_dir, destination, forget=True, backup_ids=ids)
+    for backup in filter(is_marked, disputed):
+        try:
+            remove_tree(backup.path / SPARED)
+            sync_directory(backup.path)
+        except OSError as error:
+            text = f"{backup.path} will not expire, because its marker remains ({reason(error)})."
+            context.inform(logging.WARNING, text)

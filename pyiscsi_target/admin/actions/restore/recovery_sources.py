@@ -25,6 +25,7 @@ from ....config.model import Config
 from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
 from ....util.errors import ErrorKind, ExpectedError, Undecided, UsageError
+from ..backups.twins import require_unambiguous
 from ..backups.web_backups import is_permitted
 from ..configs import listed
 from ..context import ActionContext
@@ -79,6 +80,7 @@ class ServerFacts:
         named = (*choices.permitted, *choices.directories.values())
         self._roots = image_directories(self.config, context.file, named)
         require_readable(folder, self._roots)
+        require_unambiguous(self.config, folder)
         self.candidates = candidates_in(folder, (), context.inform)
         self.backups = [candidate.backup for candidate in self.candidates]
         self.newest, self.saved = newest_config(self.backups, context.inform)

@@ -21,6 +21,7 @@ from ...jobs.backup_report import current_seeds
 from ..action import Action, Button, Disks, FormField, Text
 from ..backups.backups import Folder
 from ..backups.damage import report_new_damage
+from ..backups.twins import require_unambiguous
 from ..backups.web_backups import is_permitted, require_permitted_backup
 from ..configs import require_disk
 from ..context import ActionContext, Outcome
@@ -134,7 +135,10 @@ class RestoreDisk(Action):
 
     def _sources(self, context: ActionContext, config: Config) -> Sources:
         new_name = None if self.as_copy else self.name
-        return Sources(context, config, self._folder(config), self.disks, new_name)
+        sources = Sources(context, config, self._folder(config), self.disks, new_name)
+        if self.as_copy:
+            require_unambiguous(config, self._folder(config))
+        return sources
 
     def _changed_disk(self, config: Config, disk: str) -> str:
         default = fresh_name(f"{disk}-copy", config.disks) if self.as_copy else disk

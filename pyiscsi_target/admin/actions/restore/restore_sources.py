@@ -28,8 +28,9 @@ from ....storage.base import StorageError
 from ....util.errors import UsageError
 from ...control.requests import describe_disks
 from ...jobs.backup_report import current_seeds, is_removed, known_destinations
+from ...monitoring.alerts.last_backups import Owner, owners_of
 from ..backups.backups import existing_backups
-from ..backups.twins import this_server, twin_backup
+from ..backups.twins import why_not_default
 from ..configs import listed
 from ..context import ActionContext
 from .identity_match import IdentityMatch
@@ -204,14 +205,16 @@ class Sources:
         if lacking:
             return f"{backup.path} has no copy of {describe_disks(lacking)}"
         if not is_backup(self._folder) and self._is_of_twin(backup):
-            assert backup.manifest is not None
-            return (
-                f"{backup.path} was made by another copy of this server, on {backup.manifest.host}"
-            )
+            return why_not_default(backup)
         return None
 
+    @cached_property
+    def _owners(self) -> dict[Path, Owner]:
+        owners = owners_of(self.config, self._neighbors)
+        return {backup.path: owner for backup, owner in owners.items()}
+
     def _is_of_twin(self, backup: Backup) -> bool:
-        return twin_backup(self.config, backup.path.parent, [backup]) is not None
+        return self._owners.get(backup.path) is Owner.TWIN
 
     def newest_intact(
         self, inspector: Inspector, backups: Sequence[Backup] | None = None
@@ -278,6 +281,7 @@ class Sources:
             if source.is_existing and source.name != disk:
                 inform(logging.INFO, f'Disk "{disk}" is now named "{source.name}".')
         assert backup.manifest is not None
-        if this_server(self.config).is_foreign(backup.manifest):
-            text = f"{backup.path} was made on another machine, {backup.manifest.host}."
+        if self._owners.get(backup.path) in (Owner.TWIN, Owner.OTHER_DIRECTORY, Owner.OTHER_HOST):
+            host = backup.manifest.host
+            text = f"{backup.path} was made by another or an earlier server, on {host}."
             inform(logging.WARNING, text)

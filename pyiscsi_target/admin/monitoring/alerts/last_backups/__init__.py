@@ -6,6 +6,7 @@
   watcher  notices that the command of a running backup was killed
   alerts   the alerts about failed, damaged, late and misdirected backups
   client   how a command reports events
+  owners   whose each backup in a destination is
 
 A command reports when it begins and ends, and holds a lock file in the state directory in between.
 If the lock is released without a result, the command was killed. The scheduler reports the error of
@@ -15,6 +16,7 @@ a job here too, because a job can also fail before its backup has begun or after
 from .alerts import Job, backup_alerts
 from .client import report, running_backup, try_report
 from .events import DriveFound, Forgotten
+from .owners import Owner, backups_of, is_marked, owners_of
 from .results import (
     INTERRUPTED,
     Results,
@@ -32,12 +34,16 @@ __all__ = [
     "Forgotten",
     "Job",
     "LastBackups",
+    "Owner",
     "Results",
     "absent_destinations",
     "backup_alerts",
+    "backups_of",
     "destinations_of",
+    "is_marked",
     "load_job_errors",
     "load_results",
+    "owners_of",
     "report",
     "running_backup",
     "running_lock",

@@ -13,11 +13,13 @@ from .....state.store import StateError, StateStore
 from .....util.threads import run_in_thread
 from ....control import ControlError, Json
 from ....control.requests import BackupReportRequest
-from .events import BackupEnded, Event, Forgotten, events_in, results_after
+from .events import BackupEnded, BackupsClaimed, Event, Forgotten, events_in, results_after
 from .results import (
     INTERRUPTED,
+    KEPT_IDS,
     MAX_DESTINATIONS,
     Results,
+    load_backup_ids,
     load_job_errors,
     load_results,
     save_results,
@@ -40,6 +42,7 @@ class LastBackups:
         self._results = load_results(store)
         self.job_errors = load_job_errors(store)
         """By destination. Other threads read it, so replace it instead of changing it."""
+        self._backup_ids = load_backup_ids(store)
         self._lock = Lock()
         for folder, known in self._results.items():
             if known.running and watches:
@@ -91,18 +94,21 @@ class LastBackups:
             known = _pop_results(results, folder)
             for event in events:
                 known = results_after(event, known, now_s)
+                if isinstance(event, BackupsClaimed):
+                    others = [id for id in self._backup_ids if id not in event.ids]
+                    self._backup_ids = [*others, *event.ids][-KEPT_IDS:]
             if Forgotten() not in events:
                 results[folder] = known
             most_recent = [*results.items()][-MAX_DESTINATIONS:]
             self._results = dict(most_recent)
-            save_results(self._store, self._results, self.job_errors)
+            save_results(self._store, self._results, self.job_errors, self._backup_ids)
         if known.running and self._watches:
             self._watch(folder, known)
 
     def save(self) -> None:
         """Store a change of `job_errors`. Blocking. Raises StateError."""
         with self._lock:
-            save_results(self._store, self._results, self.job_errors)
+            save_results(self._store, self._results, self.job_errors, self._backup_ids)
 
     def _watch(self, folder: str, watched: Results) -> None:
         """Mark the backup to a destination as interrupted as soon as its command is gone.
