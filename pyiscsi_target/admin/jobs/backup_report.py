@@ -274,19 +274,22 @@ def kept_backups(
 def spared_backups(
     config: Config | None, file: Path | str | None, backups: Sequence[Backup]
 ) -> list[SparedReport]:
-    """Explain which backups never expire because of their owner, and how to delete them."""
+    """Explain which backups never expire because of their owner, and how to end that."""
     owners = owners_of(config, backups)
     reports: list[SparedReport] = []
     for owner, why in _WHY_SPARED.items():
-        if spared := backups_of(owner, owners):
-            delete = command_line("backups", "delete", str(file or "CONFIG"), str(spared[-1].path))
-            reports.append(
-                {
-                    "backups": [backup.path.name for backup in spared],
-                    "reason": f"Retention spares the backups that {why}.",
-                    "remedy": f"If no server needs them, delete each, beginning with `{delete}`.",
-                }
-            )
+        if not (spared := backups_of(owner, owners)):
+            continue
+        oldest = spared[-1].path
+        if owner is Owner.REFUSED_SERVER:
+            forget = command_line("backups", "forget", str(file or "CONFIG"), str(oldest.parent))
+            remedy = f"If the other server no longer needs its backups here, run `{forget}`."
+        else:
+            delete = command_line("backups", "delete", str(file or "CONFIG"), str(oldest))
+            remedy = f"If no server needs them, delete each, beginning with `{delete}`."
+        names = [backup.path.name for backup in spared]
+        reason = f"Retention spares the backups that {why}."
+        reports.append({"backups": names, "reason": reason, "remedy": remedy})
     return reports
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.admin.jobs.destination import default_format
-from pyiscsi_target.backup.destination import backups_in, directories_in, locked
+from pyiscsi_target.backup.destination import SPARED, backups_in, directories_in, locked
 from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import (
@@ -149,6 +149,16 @@ async def test_backups_of_a_removed_disk_are_explained_and_released(lab, browser
         await expect(page.get_by_text('Kept for disk "old"')).to_have_count(0)
     await asyncio.to_thread(lab.back_up, "--keep", 1)
     assert len(lab.backups()) == 1
+
+
+@pytest.mark.exhaustive
+async def test_spared_backup_is_labeled_and_explained(lab, browser):
+    await asyncio.to_thread(lab.back_up)
+    (lab.backups()[0] / SPARED).touch()
+    async with open_page(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        await expect(page.get_by_text("Spared by retention")).to_be_visible()
+        await expect(page.get_by_text("Retention spares the backups")).to_be_visible()
 
 
 @pytest.mark.exhaustive

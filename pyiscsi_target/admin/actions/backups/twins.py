@@ -28,12 +28,22 @@ def require_no_twin(context: ActionContext, owners: dict[Backup, Owner]) -> None
         return
     if not context.dry_run:
         _mark(context, [backup for backup in owners if backup not in twins])
-    destination, manifest = twins[0].path.parent, twins[0].manifest
+    raise _refusal(context, twins[0])
+
+
+def expected_refusal(context: ActionContext, config: Config, folder: Path) -> StorageError | None:
+    """Return the error that a twin will cause for the next backup to a destination, if any."""
+    twins = backups_of(Owner.TWIN, disputed_backups(config, folder))
+    return _refusal(context, twins[0]) if twins else None
+
+
+def _refusal(context: ActionContext, twin: Backup) -> StorageError:
+    destination, manifest = twin.path.parent, twin.manifest
     assert manifest is not None
     arguments = {"folder": str(destination)}
     file = str(context.file.absolute())
     forget = Remedy("Forget destination", "forget-destination", arguments, file)
-    raise StorageError(
+    return StorageError(
         StorageFault.INVALID,
         f"{destination}: a copy of this server on {manifest.host} also backs up there, so use"
         " another directory; or if that copy no longer runs, or this server was reverted to a"

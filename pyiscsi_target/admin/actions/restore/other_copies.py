@@ -18,20 +18,24 @@ from ....config.model import Config
 from ....disks.identity.document import load_records, seeds_in
 from ....state.store import StateReader
 from ...jobs.backup_report import known_destinations
-from ...monitoring.alerts.last_backups import absent_destinations
+from ...monitoring.alerts.last_backups import absent_destinations, without_twins
 from ..context import ActionContext
 
 
 def backups_everywhere(
     context: ActionContext, config: Config, named: Path | None = None, more: Collection[Path] = ()
 ) -> list[Backup]:
-    """Return the backups in the `named` destination, in the known ones, and in `more`."""
+    """Return the backups in the `named` destination, in the known ones, and in `more`.
+
+    Those of twins are left out.
+    """
     if named is not None and is_backup(named):
         named = named.parent
     # List the named destination first, so that its backups keep the user's spelling of the path.
     first = [] if named is None else [named]
     folders = [*first, *known_destinations(config), *more]
-    return responsive_backups(folders, [named, config.server.backup_folder], context.inform)
+    backups = responsive_backups(folders, [named, config.server.backup_folder], context.inform)
+    return without_twins(config, backups)
 
 
 def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterator[str]:

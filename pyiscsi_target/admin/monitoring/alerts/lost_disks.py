@@ -40,7 +40,7 @@ from ....util.times import time_in_message
 from ...control import ControlError
 from ...handlers.snapshots import unknown_disk
 from .alert import TRANSIENT_S, Alert
-from .last_backups import Results, absent_destinations, destinations_of, load_results
+from .last_backups import Results, absent_destinations, destinations_of, load_results, without_twins
 
 # The time between searches, which repeat only while a disk is not ready, or while a destination
 # that may matter has no backups.
@@ -320,7 +320,7 @@ def _find(
     if not missing and basis == last.basis and not all_backups(last.awaited, roots):
         return replace(last, images={})
 
-    backups = all_backups(results, roots)
+    backups = without_twins(config, all_backups(results, roots))
     unplugged = [
         last_backup
         for last_backup in last.backups

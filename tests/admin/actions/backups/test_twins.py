@@ -11,6 +11,7 @@ import pytest
 
 from pyiscsi_target.admin.actions.backups import backup as backup_action
 from pyiscsi_target.admin.actions.backups import twins
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.jobs import destination as job_destination
 from pyiscsi_target.admin.monitoring.alerts.last_backups import Owner, owners, owners_of, store
 from pyiscsi_target.backup import writing
@@ -56,6 +57,14 @@ def lab(tmp_path):
     lab = new_lab(tmp_path)
     lab.back_up()
     copy_lab(lab)
+    return lab
+
+
+@pytest.fixture
+def shared(lab):
+    """A lab whose clone has made the newest backup."""
+    with as_clone(lab):
+        lab.back_up()
     return lab
 
 
@@ -306,14 +315,22 @@ def test_clone_spares_the_backup_that_the_refused_server_has_marked(lab):
     assert len(lab.backups()) == 1
 
 
-def test_marked_backup_can_be_deleted(lab):
-    with as_clone(lab):
-        lab.back_up()
+@pytest.mark.parametrize("deletes", [True, False])
+def test_clone_can_delete_or_release_a_marked_backup(shared, deletes):
+    lab = shared
     lab.back_up(status=1)
     with as_clone(lab):
-        paste(run("backups", "list", lab.config))
-    assert len(lab.backups()) == 1
+        if deletes:
+            run("backups", "delete", lab.config, *marked(lab))
+        else:
+            paste(run("backups", "list", lab.config))
     assert not marked(lab)
+
+
+def test_new_job_announces_its_refusal_instead_of_a_deletion(shared):
+    output = run("schedule", "add", shared.config, "nightly", shared.destination, "--keep", 1)
+    assert "also backs up there" in output
+    assert "will delete" not in output
 
 
 def test_refused_server_also_marks_the_last_copy_of_a_disk_that_its_newest_backup_lacks(tmp_path):
@@ -381,14 +398,6 @@ def test_backups_of_a_forgotten_copy_neither_expire_nor_displace_the_servers_own
 # Restores
 
 
-@pytest.fixture
-def shared(lab):
-    """A lab whose clone has made the newest backup."""
-    with as_clone(lab):
-        lab.back_up()
-    return lab
-
-
 def test_restore_uses_the_backup_of_a_twin_only_if_that_is_specified(shared, tmp_path):
     lab, image = shared, shared.directory / "a.img"
     link = tmp_path / "link"
@@ -400,6 +409,20 @@ def test_restore_uses_the_backup_of_a_twin_only_if_that_is_specified(shared, tmp
     assert image.read_bytes().startswith(b"original")
     assert "another" in run("backups", "restore", lab.config, lab.backups()[-1], "a")
     assert image.read_bytes().startswith(b"twin")
+
+
+def test_alert_for_a_lost_image_names_the_servers_own_backup(shared):
+    (shared.directory / "a.img").unlink()
+    with shared.serving():
+        problems = str(ask(shared.state_dir, "status")["problems"])
+    assert [backup.name in problems for backup in shared.backups()] == [True, False]
+
+
+def test_restore_does_not_recommend_a_twins_copy_in_another_destination(lab, tmp_path):
+    run("backup", lab.config, tmp_path / "other")
+    with as_clone(lab):
+        lab.back_up()
+    assert "newer copy" not in run("backups", "restore", lab.config, tmp_path / "other", "a")
 
 
 def test_separate_copy_is_not_taken_from_a_twin_by_default(shared):

@@ -16,7 +16,7 @@ a job here too, because a job can also fail before its backup has begun or after
 from .alerts import Job, backup_alerts
 from .client import report, running_backup, try_report
 from .events import DriveFound, Forgotten
-from .owners import Owner, backups_of, is_marked, owners_of
+from .owners import Owner, backups_of, is_marked, owners_of, without_twins
 from .results import (
     INTERRUPTED,
     Results,
@@ -48,4 +48,5 @@ __all__ = [
     "running_backup",
     "running_lock",
     "try_report",
+    "without_twins",
 ]

@@ -13,6 +13,7 @@ All functions block.
 """
 
 import os
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -71,6 +72,17 @@ def owners_of(config: Config | None, backups: Sequence[Backup]) -> dict[Backup, 
 def backups_of(owner: Owner, owners: dict[Backup, Owner]) -> list[Backup]:
     """Return the backups that have this owner in a result of `owners_of`, newest first."""
     return [backup for backup in owners if owners[backup] is owner]
+
+
+def without_twins(config: Config, backups: Sequence[Backup]) -> list[Backup]:
+    """Return the `backups` of any number of destinations, except for those of twins."""
+    by_destination = defaultdict(list)
+    for backup in backups:
+        by_destination[backup.path.parent].append(backup)
+    twins = set()
+    for neighbors in by_destination.values():
+        twins.update(backups_of(Owner.TWIN, owners_of(config, neighbors)))
+    return [backup for backup in backups if backup not in twins]
 
 
 def is_marked(backup: Backup) -> bool:
