@@ -8,6 +8,7 @@ import pytest
 
 from tests.admin.actions.backups.test_twins import as_twin
 from tests.admin.actions.restore.test_together import DISKS, SIZE, Database, commands_in
+from tests.support.servers.server import TARGET
 from tests.support.storage.backups import run
 
 
@@ -25,9 +26,8 @@ def delete(lab, disk):
     lab.image(disk).unlink()
 
 
-def attach_new_image(lab, disk):
-    lab.image(disk).write_bytes(bytes(SIZE))
-    lab.run("disk", "attach", lab.image(disk))
+def add_raw_disk(lab, disk):
+    lab.run("disk", "clone", "data", disk, "--target", TARGET)
 
 
 def lose_state(lab):
@@ -89,7 +89,7 @@ def test_forced_restore_after_a_lost_state_leads_to_the_whole_group(lab):
 def test_refusal_does_not_offer_to_overwrite_a_disk_that_has_taken_a_name(lab):
     (monday,) = lab.backups()
     delete(lab, "logs")
-    attach_new_image(lab, "logs")
+    add_raw_disk(lab, "logs")
     for is_backed_up in (False, True):
         if is_backed_up:
             lab.back_up()
@@ -145,7 +145,7 @@ def test_surviving_snapshot_is_advised_only_for_its_own_disk(lab, other):
     disk = "logs"
     if other.startswith("added"):
         disk = "extra"
-        attach_new_image(lab, disk)
+        add_raw_disk(lab, disk)
     lab.run("disk", "snapshot", "late", "data", disk)
     if other.endswith("deleted"):
         lab.run("disk", "detach", disk)
@@ -170,7 +170,7 @@ def selection(lab):
 def test_deleted_disk_is_marked_even_if_another_has_taken_its_name(lab):
     delete(lab, "logs")
     assert selection(lab) == (["logs"], ["data"])
-    attach_new_image(lab, "logs")
+    add_raw_disk(lab, "logs")
     lab.back_up()
     assert selection(lab)[0] == ["logs"]
 
