@@ -1,7 +1,6 @@
 """Refuses a restore that would leave the disks of a target at two points in time."""
 
 from collections.abc import Sequence
-from socket import gethostname
 from typing import Annotated
 
 from pydantic import Field
@@ -19,6 +18,7 @@ from ....util.times import time_in_message
 from ...control import Json
 from ...control.requests import describe_disks
 from ...jobs.backup_report import known_destinations
+from ...monitoring.alerts.last_backups import without_twins
 from ..action import Action
 from ..context import ActionContext
 from .snapshot_selection import images_supporting_snapshots
@@ -95,7 +95,8 @@ def _backup_of_group(
     if action.model_dump().get("name"):  # the user wants to keep the disk that has the old name
         return None
     known = known_destinations(config)
-    backups = responsive_backups(known, [config.server.backup_folder], context.inform)
+    available = responsive_backups(known, [config.server.backup_folder], context.inform)
+    backups = without_twins(config, available)
     catalog = Catalog(backups, load_records(StateReader(config.server.state_dir)))
     for disk in group:
         record = catalog.records.get(disk, IdentityRecord())
@@ -103,16 +104,7 @@ def _backup_of_group(
             return None  # the disk was created empty, so its backups may be blank
         having = {copy.backup for copy in catalog.restorable(disk) if copy.is_good}
         backups = [backup for backup in backups if backup in having]
-    return next((backup for backup in backups if not _may_be_of_twin(config, backup)), None)
-
-
-def _may_be_of_twin(config: Config, backup: Backup) -> bool:
-    """Return whether another machine made a backup after this server's last one there."""
-    assert backup.manifest is not None
-    if config.gateways or backup.manifest.host == gethostname():
-        return False
-    known = known_destinations(config).get(backup.path.parent)
-    return known is not None and known.written_s is not None and time_of(backup) > known.written_s
+    return next(iter(backups), None)
 
 
 def _restore_from(

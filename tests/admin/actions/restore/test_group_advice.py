@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.admin.actions.backups.test_twins import as_twin
+from tests.admin.actions.backups.test_twins import as_copy
 from tests.admin.actions.restore.test_together import DISKS, SIZE, Database, commands_in
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import run
@@ -129,7 +129,7 @@ def test_refusal_names_the_newest_backup_of_the_group_if_only_one_disk_has_the_s
 
 def test_refusal_does_not_name_the_backup_of_a_twin(lab):
     shutil.copytree(lab.directory, lab.directory.with_name("twin"))
-    with as_twin(lab):
+    with as_copy(lab):
         lab.back_up()
     lab.run("disk", "snapshot", "late", "logs")
     _, together, _ = commands_in(lab.run("disk", "restore", "late", "logs", status=2))
