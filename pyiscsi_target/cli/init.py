@@ -8,8 +8,8 @@ from typing import TypeVar
 
 import click
 
-from ..admin.actions.disks.new_disk import new_disk, unused_name
-from ..admin.actions.disks.previous_settings import warn_of_lost_settings
+from ..admin.actions.disks.new_disk import unused_name
+from ..admin.actions.disks.previous_settings import with_previous_settings
 from ..config.editing.create import (
     NewDisk,
     create_config,
@@ -171,13 +171,11 @@ def _disk(text: str) -> tuple[Path, int | None]:
 
 def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str, NewDisk]:
     """Return the config entries of the disks, by name."""
-    state_dir = state_dir_for(config).absolute()
-    known = KnownDisks(state_dir)
+    known = KnownDisks(state_dir_for(config).absolute())
     entries: dict[str, NewDisk] = {}
     for image, size_bytes in disks:
         name = unused_name(image, entries, known, f"rename it to {{}} in {config}", inform)
-        warn_of_lost_settings(name, image, known, inform)
-        entries[name] = new_disk(
-            image, size_bytes, config, "--disk PATH=SIZE", inform, state_dir=state_dir
+        entries[name] = with_previous_settings(
+            name, image, size_bytes, config, "--disk PATH=SIZE", inform, known=known
         )
     return entries

@@ -202,6 +202,7 @@ def _load(path: Path, text: str, context: LoadContext) -> Config:
     if messages:
         raise ConfigError(path, _locate(text, messages))
     config.source.text = text
+    config.source.file = path.absolute()
     return as_gateway(config)
 
 

@@ -6,6 +6,7 @@ a disk or a target declares its `fields.Reach`.
 """
 
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field, PrivateAttr, ValidationInfo, field_validator
@@ -52,6 +53,7 @@ class Source:
     """The text that a config was loaded from, which is ignored when configs are compared."""
 
     text: str = field(default="", compare=False, repr=False)
+    file: Path | None = field(default=None, compare=False, repr=False)  # absolute
     deferred: dict[str, object] = field(default_factory=dict, compare=False, repr=False)
     """The file's [server] values that await a restart. The config itself has the running values."""
 

@@ -21,16 +21,11 @@ from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, FILE, KINDS, Kind, kind_of
+from .dependents import FindBackup
 from .identity.detached import detachment_of
 from .identity.document import Detachment, IdentityRecord
 from .identity.records import DiskRecords
 from .lost_files import LostFile, OpenFiles
-
-FindBackup = Callable[[Path], Path | None]
-"""Returns the backup that contains an image, if any. A copy of a backup does not count.
-
-The function blocks. It is passed down from `backup.originals`, which this package cannot import.
-"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ import logging
 from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
+from itertools import islice
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,9 +29,11 @@ from ..storage.unavailable import AbsentStore
 from ..util.tasks import periodically, uninterrupted
 from ..util.threads import run_in_thread
 from .adoption import adopt_identity
-from .backend import FindBackup, backend_of
+from .backend import backend_of
+from .dependents import Dependents, FindBackup
 from .disk import ServedDisk, settings_of
 from .host_record import HostRecord
+from .identity.detached import give_up
 from .identity.document import Records, load_records, parse_record
 from .identity.identities import (
     confirm_identities,
@@ -243,6 +246,16 @@ class ServedDisks:
             await run_in_thread(partial(clear_reservations, self._state.local, name))
         else:
             await run_in_thread(partial(release_name, self._state, name, taken))
+
+    async def give_up_image(self, name: str) -> None:
+        """Release the parents of a former disk whose image is absent. Raises ExpectedError."""
+        self._names_other_than(name)
+        await run_in_thread(partial(give_up, self._state.local, name))
+
+    def dependents(self) -> Dependents:
+        """Return a new lookup of the images that depend on others."""
+        configs = [disk.full_config for disk in islice(self.by_name.values(), 1)]
+        return Dependents(configs, self._backup_with)
 
     async def adopt_identity(
         self, name: str, identity: Mapping[str, str], documents: Mapping[str, Document]

@@ -3,10 +3,10 @@
 import pytest
 
 from pyiscsi_target.admin.jobs import snapshot_job
-from pyiscsi_target.backup import needed_files
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
+from pyiscsi_target.disks.identity import known_images
 from pyiscsi_target.state.store import StateError
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import change, succeeds
@@ -81,7 +81,7 @@ async def test_job_keeps_the_parent_of_a_detached_child_until_that_is_deleted(
                 site.usb.rename(site.usb.with_name("elsewhere"))
                 site.usb.mkdir()  # its mount point
             elif drive == "unknown":
-                patch.setattr(needed_files, "load_records", fail_to_read)
+                patch.setattr(known_images, "load_records", fail_to_read)
             await run_job()
         assert parent in parents()
         if drive == "unplugged":

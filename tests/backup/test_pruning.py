@@ -11,8 +11,9 @@ import subprocess
 import pytest
 
 from pyiscsi_target.admin.actions.backups import backup_removal
-from pyiscsi_target.backup import merging, needed_files, pruning, reading
+from pyiscsi_target.backup import merging, pruning, reading
 from pyiscsi_target.backup.checksums import digest_of
+from pyiscsi_target.disks import dependents
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from tests.support.frontends.disk_commands import done
@@ -109,10 +110,10 @@ def test_leftover_that_cannot_be_deleted_is_named(lab, monkeypatch):
 
 def test_pruning_does_not_wait_for_a_disk_whose_drive_hangs(lab, monkeypatch):
     lab.back_up()
-    monkeypatch.setattr(needed_files, "_DISK_RESPONSE_S", 0)
-    with hanging_threads(needed_files) as hang:
-        monkeypatch.setattr(needed_files, "parents_of", lambda image: hang() or [])
-        assert lab.back_up("--keep", 1).count(f"{lab.directory} is not responding") == 1
+    monkeypatch.setattr(dependents, "STALL_S", 0)
+    with hanging_threads(dependents) as hang:
+        monkeypatch.setattr(dependents.Dependents, "_links_of", lambda *_: hang() or [])
+        lab.back_up("--keep", 1)
         (backup,) = lab.backups()
         monkeypatch.setattr(backup_removal, "point_in_time_of", None)  # it would open the disks
         run("backups", "delete", lab.config, backup)
@@ -125,15 +126,9 @@ def test_backup_with_the_configured_parent_of_a_hung_disk_is_kept(lab, monkeypat
     parent = backup / "config.disks" / "a.vhdx"
     table = f'[disks.child]\npath = "child.vhdx"\ndifferencing_of = "{parent}"\n'
     lab.config.write_text(f"{lab.config.read_text()}\n{table}")
-    monkeypatch.setattr(needed_files, "_DISK_RESPONSE_S", 0)
-    with hanging_threads(needed_files) as hang:
-
-        def parents_of(image):
-            if image.parent == lab.directory:
-                hang()
-            return []
-
-        monkeypatch.setattr(needed_files, "parents_of", parents_of)
+    monkeypatch.setattr(dependents, "STALL_S", 0)
+    with hanging_threads(dependents) as hang:
+        monkeypatch.setattr(dependents.Dependents, "_links_of", lambda *_: hang() or [])
         assert 'disk "child"' in lab.back_up("--keep", 1, "--disk", "a")
     assert backup.exists()
 

@@ -97,7 +97,7 @@ async def test_remounted_drive_blocks_no_change_and_is_reopened_on_request(tmp_p
             await change(file, "allow", "iqn.2026-11.example.test:new")
             await change(file, "disk", "add", "new", "1MiB", "--directory", tmp_path)
             await change(file, "disk", "detach", "new", "--force")
-            assert "--force" in (await succeeds("reload", file)).stderr
+            assert "has failed" in (await succeeds("reload", file)).stderr
             await session.ready(1)
             with pytest.raises(CommandFailed):
                 await session.flush(0)

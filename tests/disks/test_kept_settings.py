@@ -4,12 +4,15 @@ The keys come from the model. A new one needs a value here unless it is a flag, 
 survive every operation or be listed as an exception of it.
 """
 
+import asyncio
 import shutil
 from contextlib import AsyncExitStack
 from itertools import product
 
 import pytest
 
+from pyiscsi_target.cli.serve.images import Options, config_for
+from pyiscsi_target.config.editing.create import state_dir_for
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.model import DiskConfig
 from tests.support.frontends.commands import change, fails, succeeds
@@ -97,6 +100,24 @@ async def reattach_without_server(lab):
     await lab.start()
 
 
+async def return_with_init(lab):
+    await lab.run("disk detach data")
+    await lab.aclose()
+    lab.file.unlink()
+    (lab.directory / "state").rename(state_dir_for(lab.file))
+    await succeeds("init", lab.file, "--disk", lab.directory / "data.vhdx", "--portal=127.0.0.1:0")
+    await lab.start()
+
+
+async def return_with_serve(lab):
+    images = [lab.directory / "other.img", lab.directory / "data.vhdx"]
+    await lab.run("disk attach --size=1M", images[0])
+    await lab.run("disk detach data")
+    await lab.aclose()
+    assert await asyncio.to_thread(config_for, images, Options()) == lab.file
+    await lab.start()
+
+
 async def reopen(lab):
     await lab.run("disk change data --set io_route=auto")
 
@@ -169,6 +190,8 @@ NOT_RECOVERED = FOR_FIRST_USE | {"path", "format", "differencing_of"}  # it has 
 EXCEPTIONS = {
     reattach: NOT_REATTACHED,
     reattach_without_server: NOT_REATTACHED,
+    return_with_init: NOT_REATTACHED,
+    return_with_serve: NOT_REATTACHED,
     reopen: {"io_route"},
     fail_reload: set(),
     remap: set(),
@@ -200,6 +223,15 @@ def test_every_key_differs_from_its_default_in_a_variant():
     [case for case in product(VARIANTS, EXCEPTIONS) if case not in REFUSED],
 )
 async def test_operation_changes_only_its_exceptions(tmp_path, variant, operation):
+    await check_operation(tmp_path, variant, operation)
+
+
+@pytest.mark.parametrize("operation", [return_with_init, return_with_serve])
+async def test_read_only_disk_returns_with_its_settings(tmp_path, operation):
+    await check_operation(tmp_path, "read-only", operation)
+
+
+async def check_operation(tmp_path, variant, operation):
     async with Lab(tmp_path / "lab", variant) as lab:
         lab.directory.mkdir()
         if parent := lab.keys.get("differencing_of"):

@@ -1,8 +1,6 @@
 """An image that has children, such as Hyper-V checkpoints, is not served writable by accident."""
 
 import os
-import re
-import shlex
 import shutil
 from contextlib import closing
 
@@ -139,14 +137,11 @@ async def test_parent_that_is_already_served_writable_still_starts(tmp_path, eve
 
 
 @pytest.mark.parametrize("image_format", ["vhdx", "vhd"])
-def test_resizing_a_parent_warns_with_the_command_that_repairs_the_child(tmp_path, image_format):
+def test_parent_is_not_resized(tmp_path, image_format):
     parent, child = with_checkpoint(tmp_path, image_format)
     assert child.name not in run("disk", "resize", parent, "8MiB")
-    preview = run("disk", "resize", parent, "16MiB", "--dry-run")
-    result = run("disk", "resize", parent, "16MiB")
-    (advice,) = re.findall("pyiscsi-target (disk repair .*)", result)
-    assert advice in preview
-    run(*shlex.split(advice))
+    for options in ([], ["--dry-run"]):
+        assert child.name in run("disk", "resize", parent, "16MiB", *options, status=1)
     assert descends_from(child, parent)
 
 

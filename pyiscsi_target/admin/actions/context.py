@@ -8,10 +8,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from ...backup.originals import original_with
 from ...config.editing.access_edits import AccessKey
 from ...config.editing.edit import ConfigEdit, edit_config
 from ...config.load import load_config
 from ...config.model import Config
+from ...disks.dependents import Dependents
 from ...server.reload.change import Change, Detail, Subject
 from ..control import ControlError, Json
 from ..control.dispatcher import NOTICE_DELAY_S
@@ -207,6 +209,10 @@ class ActionContext:
         quiet = replace(self, inform=lambda level, text: None)
         grants = quiet.grants_for(saved, new, named)
         return any(resolved(path) in (grant.path, grant.path.parent) for grant in grants)
+
+    def dependents(self, config: Config) -> Dependents:
+        """Return the lookup to ask before an image is deleted or changed."""
+        return Dependents([config], original_with)
 
     def ask(
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object

@@ -19,7 +19,6 @@ from ...server.identity.port_numbers import PORTS
 from ...server.unfencing import blocked_hosts, purge_releases
 from ...state.store import StateError
 from ...storage.base import StorageError
-from ...storage.images.orphans import Images
 from ...util.errors import ErrorKind
 from ...util.sizes import format_size
 from ..control import OR_FORCE, ControlError, Json
@@ -56,8 +55,8 @@ def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[s
     }
 
 
-def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str, Handler]:
-    """Return the handlers for disk requests. See `snapshot_requests` for `others`."""
+def disk_requests(disks: ServedDisks, *, is_served: bool = True) -> dict[str, Handler]:
+    """Return the handlers for disk requests. `is_served` is False if no server is running."""
 
     async def with_open_disks(handler: Handler, request: Request) -> Json:
         async with disks.offline.opened(request.scope()):
@@ -69,7 +68,7 @@ def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str,
 
     handlers = {
         **DiskRequests(disks).handlers,
-        **snapshot_requests(disks, others),
+        **snapshot_requests(disks, is_served=is_served),
         **BackupRequests(disks).handlers,
     }
     return {name: partial(with_open_disks, handler) for name, handler in handlers.items()}
@@ -89,6 +88,7 @@ class DiskRequests:
             "accept_device": self._accept_device,
             "enable_write_cache": self._enable_write_cache,
             "release_name": self._release_name,
+            "give_up_image": self._give_up_image,
             "adopt_identity": self._adopt_identity,
             "restore_identity": self._restore_identity,
         }
@@ -139,6 +139,15 @@ class DiskRequests:
         """Move a former disk's stored state aside, so that a new disk can take its name."""
         if not request.dry_run:
             await self._disks.release_name(request.disk, keeps_identity=request.keeps_identity)
+        return {}
+
+    async def _give_up_image(self, request: DiskRequest) -> Json:
+        """Record that the absent image of a former `disk` no longer needs its parents."""
+        if not request.dry_run:
+            try:
+                await self._disks.give_up_image(request.disk)
+            except (StateError, StorageError) as error:
+                raise ControlError(str(error)) from error
         return {}
 
     async def _reservations(self, request: Request) -> Json:

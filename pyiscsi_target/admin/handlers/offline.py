@@ -8,7 +8,7 @@ in the meantime.
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     ExitStack,
@@ -25,7 +25,7 @@ from typing import Any
 
 from ...backup.offline_lock import is_offline_backup, is_server_waiting
 from ...backup.originals import original_with
-from ...config.model import Config
+from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
 from ...disks.disk import ServedDisk
 from ...disks.file_checks import require_created
@@ -33,7 +33,6 @@ from ...disks.served import ServedDisks
 from ...disks.state_router import StateRouter, state_to_change
 from ...state.store import is_in_use
 from ...storage.base import StorageError, StorageFault
-from ...storage.schemes import image_path
 from ...util.errors import ExpectedError
 from ...util.threads import run_in_thread
 from ..control import ControlError, Incoming, Json, NotRunning, answer_in, ask_for_change, asking
@@ -151,27 +150,27 @@ async def _handled(
 ) -> AsyncIterator[Json]:
     """Handle a request and yield its response. The disks stay open until the block ends."""
     named = {name: disk for name, disk in config.disks.items() if not opens or name in opens}
-    files = {image_path(disk.path, base_dir_of(path)): disk for disk in config.disks.values()}
-    others = {file: disk.image_format for file, disk in files.items() if file is not None}
-    config = config.model_copy(update={"disks": named})
-    async with _opened(config, path) as disks:
+    async with _opened(config, path, named) as disks:
         for name in opens:
             await _open(disks.by_name[name], may_be_missing=request in _ACCEPT_MISSING)
-        handlers = disk_requests(disks, others=others)
+        handlers = disk_requests(disks, is_served=False)
         line = encode({"request": request, **arguments})
         async with Dispatcher(handlers, disks.locks).dispatch(line) as response:
             yield response
 
 
 @asynccontextmanager
-async def _opened(config: Config, path: Path) -> AsyncIterator[ServedDisks]:
-    """Set up the disks as a server does, without opening their files."""
+async def _opened(
+    config: Config, path: Path, named: Mapping[str, DiskConfig]
+) -> AsyncIterator[ServedDisks]:
+    """Set up the `named` disks of a config as a server does, without opening their files."""
     disks = ServedDisks(base_dir_of(path), original_with)
-    with _state(config) as state:
+    narrowed = config.model_copy(update={"disks": named})
+    with _state(narrowed) as state:
         disks.use_state(state)
-        identities = disks.identities(config)
+        identities = disks.identities(narrowed)
         try:
-            for name in config.disks:
+            for name in named:
                 disks.add(disks.make(name, config, identities[name]))
             yield disks
         finally:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from ...backup.originals import backup_with
 from ...config.load import ConfigError, config_from_text, read_text
-from ...config.model import DiskConfig
+from ...config.model import Config, DiskConfig
+from ...disks.dependents import Dependents
 from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
 from ...disks.lost_files import FileId, LostFile
@@ -22,7 +23,7 @@ from ...storage.base import StorageError
 from ...storage.file.engine import FileIo
 from ...storage.file.new_file import data_bytes
 from ...storage.formats import ImageFormat, format_of
-from ...storage.images.orphans import ChildIndex, listed, unlocked
+from ...storage.images.orphans import listed, unlocked
 from ...storage.space import Reserves
 from ...storage.vhd.layout import read_origin
 from ...storage.vhdx.metadata import read_header_and_metadata
@@ -192,7 +193,7 @@ class _Request:
             raise ControlError(f"{file}. {file.other_remedy.removesuffix('.')}")
         if file.is_replaced and file.is_redirected:
             async with asyncio.timeout(EXAMINE_TIMEOUT_S):
-                await run_in_thread(partial(_require_replaceable, file))
+                await run_in_thread(partial(_require_replaceable, file, disk.full_config))
         if file.is_replaced and not self._request.disks:
             raise ControlError(
                 f"another file is at {file.path}, which may be deliberate. To rename that one and"
@@ -223,14 +224,13 @@ async def _lost_files(disk: ServedDisk) -> Sequence[LostFile]:
         return await run_in_thread(disk.find_lost_files)
 
 
-def _require_replaceable(lost: LostFile) -> None:
+def _require_replaceable(lost: LostFile, config: Config) -> None:
     """Raise ControlError unless a link now leads to a copy of the lost file. Blocking."""
     link = Path(lost.file.name)
-    # Search only next to the link and its target, because another disk's drive may hang.
-    index = ChildIndex({link: format_of(link)})
+    dependents = Dependents([config], backup_with)
     if backup_with(lost.path) is not None:
         what = "is part of a backup"
-    elif children := index.children_of(lost.path):
+    elif children := dependents.children_of(lost.path):
         what = f"is the parent of {listed(children)}"
     elif not _is_copy(lost):
         what = "is another image"

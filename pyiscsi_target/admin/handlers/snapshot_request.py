@@ -16,15 +16,15 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from ...disks.dependents import Dependents
 from ...disks.in_parallel import for_each
 from ...disks.reservations import encode_record, without_validator
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
-from ...storage.base import StorageError
+from ...storage.base import StorageError, StorageFault
 from ...storage.deletion_mark import deletion_mark
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
-from ...storage.images.orphans import ChildIndex, Images, require_no_orphans
 from ...storage.images.prepared_child import PreparedChild
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, plan_deletion
@@ -33,6 +33,7 @@ from ...storage.images.snapshot_tree import record_restore
 from ...storage.images.snapshots import (
     existing_snapshot,
     mapped_errors,
+    own_files,
     require_schedulable,
     snapshot_size,
 )
@@ -86,8 +87,8 @@ class SnapshotDisks(Protocol):
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         """Return the disk's image file. Raises ExpectedError if the disk cannot be changed."""
 
-    def configured_images(self) -> Images:
-        """Return the images that a change must neither delete nor orphan."""
+    def dependents(self) -> Dependents:
+        """Return the lookup of the images that a change must neither delete nor orphan."""
 
     def size_bytes(self, disk: str) -> int | None:
         """Return the disk's current size, or None if it is unavailable."""
@@ -134,15 +135,18 @@ async def change_snapshots(
     disks: SnapshotDisks, change: SnapshotChange, request: SnapshotRequest
 ) -> SnapshotResponse:
     """Take, restore or delete a snapshot of several disks at one point in time, or preview that."""
-    index = ChildIndex(disks.configured_images())
+    dependents = disks.dependents()
     images = {disk: await disks.image(disk, change) for disk in request.disks}
     reserves = await disks.reserves()
     for disk, image in images.items():
-        check = partial(change.check, image, request.snapshot, index, reserves=reserves)
+        check = partial(change.require, image, request.snapshot, reserves=reserves)
         if change is TAKE:
-            await _check_before_take(disks, disk, image, index, request, reserves)
+            await _check_before_take(disks, disk, image, dependents, request, reserves)
             check = partial(check, is_served=disks.is_served)
         await disks.read(disk, check)
+        if change.loses is not None:
+            lost = change.loses(image, request.snapshot)
+            await disks.read(disk, partial(_require_dispensable, lost, image, dependents))
 
     if change is RESTORE:
         return await _restore(disks, images, request)
@@ -155,6 +159,14 @@ async def change_snapshots(
         response.users = {disk: disks.users(disk) for disk in images}
         response.harmful = []
     return response
+
+
+def _require_dispensable(lost: Path, image: Path, dependents: Dependents) -> None:
+    """Raise StorageError if another disk or image needs `lost`, a file of `image`. Blocking."""
+    if lost != image and dependents.is_configured(lost):
+        message = f"{lost}: is configured as a disk; detach that disk first"
+        raise StorageError(StorageFault.INVALID, message)
+    dependents.require_unneeded(lost, but=own_files(image))
 
 
 def _changed_disks() -> ChangedDisks:
@@ -176,7 +188,7 @@ async def _check_before_take(
     disks: SnapshotDisks,
     disk: str,
     image: Path,
-    index: ChildIndex,
+    dependents: Dependents,
     request: SnapshotRequest,
     reserves: Reserves,
 ) -> None:
@@ -187,7 +199,7 @@ async def _check_before_take(
     # A snapshot would make the image's existing children unusable. An image that is served writable
     # has no children, so it needs no check.
     if unit is None or unit.read_only:
-        await disks.read(disk, partial(require_no_orphans, image, index=index))
+        await disks.read(disk, partial(dependents.require_unneeded, image))
 
 
 async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest) -> None:

@@ -16,6 +16,7 @@ from time import monotonic
 from typing import TypeVar
 
 from ...config.model import Config
+from ...disks.dependents import Dependents
 from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
 from ...disks.ping import Ping
@@ -34,7 +35,7 @@ from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.blocks.chain import ParentPaths
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
-from ...storage.images.orphans import Images, parents_of
+from ...storage.images.orphans import parents_of
 from ...storage.images.prepared_child import PreparedChild
 from ...storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, in_thread
@@ -80,16 +81,13 @@ _EVENTS = {
 _log = logging.getLogger(__name__)
 
 
-def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Handler]:
-    """Return the handlers of the snapshot requests.
-
-    If no server is running, `others` are the configured images that are not among `disks`.
-    """
+def snapshot_requests(disks: ServedDisks, *, is_served: bool) -> dict[str, Handler]:
+    """Return the handlers of the snapshot requests."""
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
         async with disks.changing_together(() if request.dry_run else request.disks):
             resumes_hosts = change is RESTORE and request.with_reservations
-            images = _ServedImages(disks, others, resumes_hosts=resumes_hosts)
+            images = _ServedImages(disks, is_served=is_served, resumes_hosts=resumes_hosts)
             response = await change_snapshots(images, change, request)
         if not request.dry_run:
             names = ", ".join(response.disks)
@@ -99,7 +97,7 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         return response.report()
 
     async def relabel(request: ChangeSnapshotRequest) -> Json:
-        return await change_labels(_ServedImages(disks, others), request)
+        return await change_labels(_ServedImages(disks, is_served=is_served), request)
 
     handlers = {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
     return {**handlers, "change-snapshot": relabel, "ping_sessions": partial(_ping_sessions, disks)}
@@ -153,16 +151,13 @@ def _silence_advice(disks: ServedDisks, names: Sequence[str]) -> str | None:
 class _ServedImages:
     """Implements `SnapshotDisks` for the served disks, for the duration of one request."""
 
-    def __init__(
-        self, disks: ServedDisks, others: Images | None, *, resumes_hosts: bool = False
-    ) -> None:
+    def __init__(self, disks: ServedDisks, *, is_served: bool, resumes_hosts: bool = False) -> None:
         """With `resumes_hosts`, the hosts will return to the checkpoints of a restored snapshot."""
         self._resumes_hosts = resumes_hosts
         self._ping: Ping | None = None  # only for a restore that makes hosts stale
-        self.is_served = others is None
+        self.is_served = is_served
         self.validator_ports = disks.validator_ports
         self._disks = disks
-        self._others = others or {}
         # The disks whose content has been replaced, including those that failed to reopen.
         self._replaced: list[str] = []
         self._reserves: Reserves | None = None
@@ -188,10 +183,8 @@ class _ServedImages:
             raise DiskError(disk, "is being restored from a backup")
         return image
 
-    def configured_images(self) -> Images:
-        disks = self._disks.by_name.values()
-        served = {disk.path: disk.config.image_format for disk in disks if disk.path is not None}
-        return {**self._others, **served}
+    def dependents(self) -> Dependents:
+        return self._disks.dependents()
 
     def size_bytes(self, disk: str) -> int | None:
         store = self._disks.units[disk].store

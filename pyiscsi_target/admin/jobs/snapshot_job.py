@@ -14,14 +14,16 @@ from itertools import count
 from pathlib import Path
 from threading import Event
 
-from ...backup.needed_files import UNKNOWN_CHILDREN, ConfiguredFiles, configured_files
+from ...backup.originals import original_with
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...config.tables.backup_jobs import SnapshotJobConfig
+from ...disks.dependents import Dependents
 from ...disks.restore_marker import is_being_restored
 from ...storage.base import StorageError
-from ...storage.images.snapshots import Snapshot, list_snapshots, supports_differencing
+from ...storage.images.snapshots import Snapshot, list_snapshots, own_files, supports_differencing
 from ...storage.schemes import image_path
+from ...storage.snapshot_names import parse_snapshot_path
 from ...util.errors import ErrorKind, ExpectedError
 from ...util.rounding import div_round_up
 from ...util.threads import run_in_thread
@@ -80,7 +82,7 @@ def _run(
         return [snapshot.name for snapshot in expired if not is_kept(disk, snapshot)]
 
     def is_kept(disk: str, snapshot: Snapshot) -> bool:
-        why = _why_needed(snapshot, needed)
+        why = _why_needed(snapshot, dependents)
         if snapshot.name == most_complete and snapshot.is_intact:
             why = "the later snapshots lack a disk"
         line = f'Kept snapshot "{snapshot.name}" of disk "{disk}": {why}'
@@ -110,7 +112,7 @@ def _run(
     images = [_image_of(disk, config, file) for disk in disks]
     has_absent_disk = any(image is not None and not os.path.exists(image) for image in images)
     most_complete = _most_complete(name, all_snapshots(), has_absent_disk=has_absent_disk)
-    needed = configured_files(config, base_dir_of(file), lambda level, text: None)
+    dependents = Dependents([config], original_with)
     delete = partial(request, "delete-snapshot")
     group_size = max(1, div_round_up(len(disks), _DELETION_GROUPS))
     # Delete expired snapshots even if taking the new snapshot has failed, because the cause may
@@ -135,17 +137,15 @@ def _most_complete(job: str, snapshots: Iterable[Snapshot], *, has_absent_disk: 
     return max(counts, key=counts.__getitem__, default=None)
 
 
-def _why_needed(snapshot: Snapshot, needed: ConfiguredFiles) -> str | None:
-    """Return why a snapshot may be the parent of another disk, if it may.
-
-    The server finds only those children that it can read, and that are next to a served image.
-    """
-    if not supports_differencing(snapshot.path):
+def _why_needed(snapshot: Snapshot, dependents: Dependents) -> str | None:
+    """Return why the server would refuse to delete a snapshot, which is no failure of the job."""
+    named_after = parse_snapshot_path(snapshot.path)
+    if named_after is None or not supports_differencing(snapshot.path):
         return None
-    if not needed.is_state_readable:
-        return UNKNOWN_CHILDREN
-    user = needed.base_images.get(snapshot.path)
-    return None if user is None else f"{user} uses it"
+    with suppress(StorageError):  # the deletion reports the error
+        why = dependents.why_needed(snapshot.path, but=own_files(named_after.image))
+        return why and f"it {why}"
+    return None
 
 
 def _delete_expired(

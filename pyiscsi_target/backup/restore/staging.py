@@ -11,11 +11,11 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from ...disks.dependents import Dependents
 from ...disks.identity.detached import is_announced, take_announcement
 from ...storage.file.errors import open_error
 from ...storage.file.file_mark import file_mark
 from ...storage.file.new_file import TEMPORARY_PREFIX
-from ...storage.images.orphans import ChildIndex
 from ...util.durability import sync_directory
 from ...util.errors import ExpectedError
 from ...util.files import is_link, remove_tree, rename
@@ -83,7 +83,7 @@ class Staging:
         with suppress(OSError, StillNeeded):
             source = os.fsdecode(read_small(self._receipt(image)))
             require_unlocked([image])
-            return os.path.exists(source) and not ChildIndex().children_of(image)
+            return os.path.exists(source) and not Dependents().children_of(image)
         return False
 
     def clean_up(self, used: Collection[str]) -> list[Path]:

@@ -4,6 +4,7 @@ import logging
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin
 
@@ -51,6 +52,7 @@ from .config_file import (
     image_config_argument,
     is_file,
 )
+from .dependents import dependents_for
 from .options import INITIATOR_NAME, Parsed, parent_folders_option
 from .output import HINT, echo, inform, notice, on_terminal, print_table, progress_bar
 from .results import add_result, json_result, wants_json
@@ -112,7 +114,16 @@ def command_of(action: type[Action]) -> click.Command:
                 config, None, parent_folders, dry_run, inform, progress_bar, sys.stderr.isatty()
             )
         else:
-            context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
+            dependents = partial(dependents_for, [*map(Path, disks)])
+            context = ImageFiles(
+                Path(),
+                None,
+                parent_folders,
+                dry_run,
+                inform,
+                names=disks,
+                find_dependents=dependents,
+            )
             if action is TakeSnapshot:
                 _warn_of_unrecorded_reservations(disks)
         try:

@@ -36,7 +36,6 @@ from ...storage.images.convert import ImageWriter, copy_disk, open_writer, verif
 from ...storage.images.in_ceph import describe_in_ceph, name_in_ceph, new_in_ceph
 from ...storage.images.inspect import ImageDescription, describe_chain, mapped_shares
 from ...storage.images.merge import merge_image
-from ...storage.images.orphans import require_no_orphans
 from ...storage.images.snapshot_marks import require_no_snapshot
 from ...storage.images.snapshots import mapped_errors
 from ...storage.images.truncated import accept_truncation, find_truncation
@@ -53,6 +52,7 @@ from ...util.rounding import round_up
 from ..common import completion
 from ..common.backup_guard import protect_images, reject_original, why_unchangeable
 from ..common.config_file import find_config, image_config_argument
+from ..common.dependents import dependents_for
 from ..common.options import (
     DISK_SIZE,
     KINDS,
@@ -129,7 +129,7 @@ def create(
     protect_images(path)
     if force:
         require_no_snapshot(path)
-        require_no_orphans(path)
+        dependents_for([path], config).require_unneeded(path)
     if kind is ImageKind.DIFFERENCING:
         if parent is None:
             raise click.UsageError("a differencing disk needs a --parent")
@@ -262,7 +262,7 @@ def convert(
     protect_images(target)
     if force:
         require_no_snapshot(target)
-        require_no_orphans(target)
+        dependents_for([target], config).require_unneeded(target)
     reserves = server_reserves(load_config(image.config), target) if image.config else {}
     space = SpacePlan(target, "the copy", reserves)
     disk = image.open(source_format, _SOURCE_FORMAT, login)
@@ -635,7 +635,12 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
     reject_original(image.path)
     with mapped_errors(image.path):
         parents = ancestors(image.path, image.parent_folders)
-    protect_images(image.path, *parents[:1])
+    changed = [*parents[:1], image.path]
+    protect_images(*reversed(changed))
+    dependents = dependents_for(changed, config)
+    for file in changed:
+        require_no_snapshot(file)
+        dependents.require_unneeded(file, but=[image.path])
     with mapped_errors(image.path), progress_bar("merging") as progress:
         # Fail now if the child is open, because it must be deleted after the merge.
         require_closed(image.path)

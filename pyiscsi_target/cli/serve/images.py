@@ -12,7 +12,7 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -21,8 +21,8 @@ import click
 
 from ...admin.actions.configs import listed
 from ...admin.actions.disks.luns import free_lun
-from ...admin.actions.disks.new_disk import new_disk, unused_name
-from ...admin.actions.disks.previous_settings import warn_of_lost_settings
+from ...admin.actions.disks.new_disk import unused_name
+from ...admin.actions.disks.previous_settings import with_previous_settings
 from ...admin.actions.inventory import named_initiators
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
@@ -38,7 +38,7 @@ from ...config.editing.create import (
 )
 from ...config.editing.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
 from ...config.load import ConfigError, config_error, load_config
-from ...config.model import Config, InitiatorRule
+from ...config.model import Config, DiskConfig, InitiatorRule
 from ...config.values import User, parse_endpoint
 from ...disks.identity.images import KnownDisks
 from ...iscsi.constants import ISCSI_PORT
@@ -175,7 +175,7 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
             " client look local; specify each initiator's name, address or network, such as"
             " --allow 192.168.1.0/24"
         )
-    disks = _new_disks(path, images, options, (), state_dir_for(path.absolute()))
+    disks = _new_disks(path, images, options, {}, state_dir_for(path.absolute()))
     create_config(
         path,
         _target_name(path.stem),
@@ -190,7 +190,11 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
 
 
 def _new_disks(
-    path: Path, images: Sequence[Path], options: Options, taken: Iterable[str], state_dir: Path
+    path: Path,
+    images: Sequence[Path],
+    options: Options,
+    taken: Mapping[str, DiskConfig],
+    state_dir: Path,
 ) -> dict[str, NewDisk]:
     """Return the entries to add to the config at `path`, by disk name."""
     known = KnownDisks(state_dir)
@@ -198,9 +202,15 @@ def _new_disks(
     for image in images:
         rename = f"stop the server and rename it to {{}} in {path}"
         name = unused_name(image, {*taken, *disks}, known, rename, inform)
-        warn_of_lost_settings(name, image, known, inform)
-        disks[name] = new_disk(
-            image, options.size_bytes, path, "--size", inform, state_dir=state_dir
+        disks[name] = with_previous_settings(
+            name,
+            image,
+            options.size_bytes,
+            path,
+            "--size",
+            inform,
+            known=known,
+            disks=taken.values(),
         )
     return disks
 
@@ -264,8 +274,14 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
                 (target,) = config.targets
                 lun = free_lun(config, path, target, name, None, inform, is_new=False)
                 config = _with_lun(config, target, lun, name)
-                size = disk.size_bytes
-                add_disk(edit.document, name, disk.path, disk.block_size, size_bytes=size)
+                add_disk(
+                    edit.document,
+                    name,
+                    disk.path,
+                    disk.block_size,
+                    size_bytes=disk.size_bytes,
+                    other_keys=disk.other_keys,
+                )
                 add_lun(edit.document, target, lun, name)
             edit.write()
 

@@ -7,7 +7,7 @@ import string
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, count
 from pathlib import Path
 
@@ -69,6 +69,7 @@ class NewDisk:
     path: str
     size_bytes: int | None = None
     block_size: int = 512
+    other_keys: Mapping[str, object] = field(default_factory=dict)
 
 
 def create_config(
@@ -93,7 +94,14 @@ def create_config(
     secret_files = [secret_file(path, f"{path.stem}.{use}-secret") for use in ("chap", "mutual")]
     document = _server_table(path, portals, web, moves)
     for name, disk in disks.items():
-        add_disk(document, name, disk.path, disk.block_size, size_bytes=disk.size_bytes)
+        add_disk(
+            document,
+            name,
+            disk.path,
+            disk.block_size,
+            size_bytes=disk.size_bytes,
+            other_keys=disk.other_keys,
+        )
     text = _TARGET.format(
         name=toml(target),
         luns=", ".join(f"{lun} = {toml(name)}" for lun, name in enumerate(disks)),

@@ -18,14 +18,21 @@ from typing import Any
 from ...config.editing.edit import exact_size
 from ...config.model import DiskConfig
 from ...config.tables.fields import Reach, Trait, keys_with
-from ...state.store import StateError, StateReader
+from ...state.store import StateError, StateReader, StateStore
 from ...storage.file.file_mark import file_mark
 from ...storage.formats import ImageFormat, format_of
 from ...storage.images.orphans import parents_of
 from ...util.durability import sync_directory
 from ...util.files import remove
 from ...util.permissions import open_for_owner
-from .document import Detachment, IdentityRecord, ImageRecord, Records, load_records
+from .document import (
+    Detachment,
+    IdentityRecord,
+    ImageRecord,
+    Records,
+    changing_records,
+    load_records,
+)
 from .images import KnownDisks, has_same_path, mark_image
 
 
@@ -56,7 +63,7 @@ def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | No
     if disk.image_format is ImageFormat.RAW:
         settings["block_size"] = disk.block_size
     others = {*keys_with(Reach.INHERITED, DiskConfig), "space_limit"} - layout
-    record = (earlier or Detachment()) | Detachment(
+    record = (earlier or Detachment()).without("is_given_up") | Detachment(
         read_only=disk.read_only,
         discard_on_exit=disk.discard_on_exit,
         settings=settings,
@@ -64,24 +71,17 @@ def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | No
     )
     if image is not None and (modified_ns := _modified_ns(image)) is not None:
         record |= Detachment(time_s=time.time(), modified_ns=modified_ns)
-        if parents := [str(parent) for parent in parents_of(image)]:
+        if parents := [os.path.realpath(parent) for parent in parents_of(image)]:
             record |= Detachment(parents=parents, directory=file_mark(image.parent))
     return record
 
 
-def parents_of_absent(image: Path, detachment: Detachment) -> list[Path]:
-    """Return the parents that an image needs if it cannot be examined now. Blocking.
-
-    An image that is missing from the very directory that it was in has been deleted. If that
-    directory is missing too, or is another one, the image may be on a drive that is unplugged.
-    """
-    if os.path.exists(image):
-        if os.access(image, os.R_OK):
-            return []
-    elif (directory := file_mark(image.parent)) and detachment.directory in (None, directory):
-        return []
-    parents = [*detachment.parents, detachment.settings.get("differencing_of")]
-    return [Path(parent) for parent in parents if parent]
+def give_up(store: StateStore, name: str) -> None:
+    """Record that a detached disk's absent image is gone for good. Blocking. Raises StateError."""
+    with changing_records(store) as records:
+        if name in records:
+            detached = (records[name].detached or Detachment()) | Detachment(is_given_up=True)
+            records[name] |= IdentityRecord(detached=detached)
 
 
 def _as_in_config(disk: DiskConfig, keys: set[str]) -> dict[str, Any]:

@@ -73,6 +73,7 @@ class Detachment(_Stored):
     targets: list[str] = []  # those that mapped the disk
     parents: list[str] = []  # the paths of the image's parents
     directory: str | None = None  # the file mark of the image's directory, if it has parents
+    is_given_up: bool = False  # the absent image is gone for good, so it needs no parents
 
 
 class RestoreRecord(_Stored):
@@ -111,6 +112,10 @@ class IdentityRecord(_Stored):
     # When the server created that empty image, or first served an existing image with an
     # unconfirmed identity. None if the time is unknown or the clock was wrong.
     began_s: float | None = None
+    # The real paths of the image's parents when it was last opened, without its own snapshots. The
+    # key is absent if they were never recorded.
+    parents: list[str] = []
+    directory: str | None = None  # the file mark of the image's directory, if it has parents
     detached: Detachment | None = None  # None once the disk is served again
     restore: RestoreRecord | None = None
 

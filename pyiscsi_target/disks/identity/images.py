@@ -85,7 +85,7 @@ class KnownDisks:
 
     def __init__(self, state_dir: Path) -> None:
         """Load the disks' records from `state_dir`. Blocking. Raises StateError."""
-        self._state_dir = state_dir
+        self.state_dir = state_dir
         self._disks = load_records(StateReader(state_dir))
 
     def __contains__(self, name: object) -> bool:
@@ -105,7 +105,7 @@ class KnownDisks:
 
     def names_of(self, image: Path) -> list[str]:
         """Return the names of the disks that were served from this image. Blocking."""
-        now = mark_image(resolve_path(str(image), Path.cwd()), self._state_dir)
+        now = mark_image(resolve_path(str(image), Path.cwd()), self.state_dir)
         names = [name for name, record in self._disks.items() if _is_same(record.last_image, now)]
         return names or self._name_without_image(image)
 

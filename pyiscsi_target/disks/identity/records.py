@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Lock
 
-from ...config.model import DiskConfig
+from ...config.model import Config, DiskConfig
 from ...log import log_event
 from ...state.store import StateError, StateStore
 from ...storage.base import StorageError, StorageFault
@@ -19,8 +19,13 @@ from ...storage.devices.identity import DeviceIdentity
 from ...storage.formats import ImageFormat
 from ...storage.images.neighbors import Neighbors
 from ...util.similar_names import SimilarNames
+from ..dependents import Dependents, FindBackup
 from .document import DOCUMENT, IdentityRecord, ImageRecord, Records, changing_records, load_records
 from .images import assign_images
+
+_PARENT_KEYS = {"parents", "directory"}
+_UNSAVED_SIZE = "if the disk has shrunk, it will be rejected as truncated at the next start"
+_UNSAVED_PARENTS = "until the disk is opened again, its parents are safe only while it is available"
 
 _log = logging.getLogger(__name__)
 
@@ -62,9 +67,8 @@ def state_errors() -> Iterator[None]:
         raise StorageError(StorageFault.INVALID, str(error)) from error
 
 
-def warn_of_unsaved_record(disk: str, error: Exception) -> None:
+def warn_of_unsaved_record(disk: str, error: Exception, hint: str = _UNSAVED_SIZE) -> None:
     """Log that a disk's record could not be saved, which must not take the disk offline."""
-    hint = "if the disk has shrunk, it will be rejected as truncated at the next start"
     log_event(_log, logging.WARNING, "size_not_stored", disk=disk, reason=error, hint=hint)
 
 
@@ -84,6 +88,7 @@ class DiskRecords:
         self._read_from: list[bytes] | None = None  # the file contents that `_read` came from
         self._names: SimilarNames | None = None  # a cache, set only inside `together`
         self._neighbors: Neighbors | None = None  # a cache, set only inside `together`
+        self._dependents: Dependents | None = None  # a cache, set only inside `together`
         self._changes: Records = {}  # not saved yet
 
     @contextmanager
@@ -102,7 +107,7 @@ class DiskRecords:
         finally:
             with self._lock:
                 self._is_together = False
-                self._read = self._names = self._neighbors = None
+                self._read = self._names = self._neighbors = self._dependents = None
                 self._save_deferred(self._changes.keys() - self.changing)
 
     def save_changes(self, disks: Collection[str]) -> None:
@@ -139,8 +144,16 @@ class DiskRecords:
 
     @property
     def neighbors(self) -> Neighbors:
-        """An index of the children and snapshots of images, cached during `together`."""
+        """An index of the snapshots of images, cached during `together`."""
         return self._neighbors or Neighbors()
+
+    def dependents(self, config: Config, backup_with: FindBackup) -> Dependents:
+        """Return the lookup for opening the disks of a config, cached during `together`."""
+        with self._lock:
+            dependents = self._dependents or Dependents([config], backup_with, trusts_records=True)
+            if self._is_together:
+                self._dependents = dependents
+            return dependents
 
     def _entries(self) -> Records:
         """Return the stored entries, which are parsed again only if their files have changed."""
@@ -158,6 +171,16 @@ class DiskRecords:
         if not changes:
             return
         self._read = None
+        try:
+            self._save(changes)
+        except StateError as error:
+            # A full drive must not keep a disk offline if only its parents are new to the record.
+            if any(change.stored().keys() != _PARENT_KEYS for change in changes.values()):
+                raise
+            for name in changes:
+                warn_of_unsaved_record(name, error, _UNSAVED_PARENTS)
+
+    def _save(self, changes: Records) -> None:
         with changing_records(self.store) as disks:
             if missing := [name for name in changes if name not in disks]:
                 message = (

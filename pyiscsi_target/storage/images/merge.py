@@ -23,7 +23,6 @@ from ..blocks.image import BlockImage
 from ..blocks.layout import Piece, Source
 from ..file.locks import Locks
 from ..flush_batch import FlushBatch
-from ..formats import format_of
 from ..open import open_image
 from ..space import SpacePlan
 from ..vhd.allocation import COPIED_BYTES
@@ -31,8 +30,6 @@ from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhdx.disk import VhdxDisk
 from .children import ancestors
-from .orphans import ChildIndex, require_no_orphans
-from .snapshot_marks import require_no_snapshot
 
 Progress = Callable[[int, int], None]
 """Called with (bytes processed, total bytes)."""
@@ -58,14 +55,12 @@ async def merge_image(
     """Open the differencing image at `path` and its parent, merge it, and return the parent's path.
 
     The file at `path` is not deleted. Its parents may be in its directory or in `parent_folders`.
-    Raises StorageError, for example if other images depend on either file.
+    The caller must have checked that neither file is a snapshot, or is needed by another image.
+    Raises StorageError.
     """
     found = ancestors(path, parent_folders)
     if not found:
         raise StorageError(StorageFault.INVALID, f"{path}: is not a differencing image")
-    for changed in (found[0], path):
-        require_no_snapshot(changed)
-        require_no_orphans(changed, but=[path], index=ChildIndex({path: format_of(path)}))
     async with open_pair(path, found[0], read_only=not os.access(path, os.W_OK)) as child:
         await merge_into_parent(child, progress, space=SpacePlan(found[0], "the merge"))
     return found[0]

@@ -1,20 +1,14 @@
-"""Finds the children and snapshots that are in the same directory as an image."""
+"""Finds the snapshots that are in the same directory as an image."""
 
-from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
-from typing import Any, TypeVar
 
-from ..formats import ImageFormat
 from ..snapshot_names import image_stem
-from .orphans import FileId, children_by_parent, identity
-
-_T = TypeVar("_T")
 
 
 class Neighbors:
-    """Finds an image's children and snapshots in its directory, which is read only once.
+    """Finds an image's snapshots in its directory, which is read only once.
 
     That keeps the time for opening many disks linear.
 
@@ -22,37 +16,16 @@ class Neighbors:
     """
 
     def __init__(self) -> None:
-        self._locks: dict[Hashable, Lock] = {}
-        self._results: dict[Hashable, Any] = {}
-
-    def children(
-        self, image: Path, image_format: ImageFormat, more: Iterable[Path] = ()
-    ) -> list[Path]:
-        """Return the images that have this file, unmodified, as their parent.
-
-        `more` are other directories to search.
-        """
-        if image_format is ImageFormat.RAW or not image.is_file():
-            return []
-        found: set[Path] = set()
-        for directory in {image.parent.resolve(), image.resolve().parent, *more}:
-            index: dict[FileId, list[Path]] = self._once(
-                children_by_parent, directory, image_format
-            )
-            found.update(index.get(identity(image), ()))
-        return sorted(found)
+        self._locks: dict[Path, Lock] = {}
+        self._by_directory: dict[Path, dict[str, list[Path]]] = {}
 
     def named_like_snapshots(self, image: Path) -> list[Path]:
         """Return the files whose name is the image's stem, `@`, and any text without an `@`."""
-        return self._once(_by_stem, image.parent).get(image.stem, [])
-
-    def _once(self, read: Callable[..., _T], *arguments: Hashable) -> _T:
-        key = read, *arguments
-        with self._locks.setdefault(key, Lock()):
-            if key not in self._results:
-                self._results[key] = read(*arguments)
-            result: _T = self._results[key]
-            return result
+        directory = image.parent
+        with self._locks.setdefault(directory, Lock()):
+            if directory not in self._by_directory:
+                self._by_directory[directory] = _by_stem(directory)
+            return self._by_directory[directory].get(image.stem, [])
 
 
 def _by_stem(directory: Path) -> dict[str, list[Path]]:

@@ -4,21 +4,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..base import BackingStore, StorageError, StorageFault
+from ..base import BackingStore
 from ..file.locks import Locks
 from ..kept_layers import KeptLayers
 from ..snapshot_names import snapshot_path
-from .orphans import ChildIndex, require_no_orphans
 from .prepared_child import PreparedChild
 from .snapshot_deletion import delete_snapshot, plan_deletion
 from .snapshots import (
-    list_snapshots,
     prepare_restore,
     prepare_snapshot,
     require_restorable,
     require_takeable,
     restore_snapshot,
-    supports_differencing,
     take_snapshot,
 )
 
@@ -38,25 +35,6 @@ class SnapshotChange:
     undo: Step | None = None
     loses: Callable[[Path, str], Path] | None = None  # returns the file whose content is lost
     prepare: Callable[[Path, str, BackingStore, KeptLayers], PreparedChild] | None = None
-
-    def check(self, image: Path, name: str, index: ChildIndex, **options: object) -> None:
-        """Raise StorageError if the change is not possible. Works while the image is served.
-
-        The change must not delete an image that the `index` lists as configured, or leave an image
-        without its parent. Blocking.
-        """
-        self.require(image, name, **options)
-        if self.loses is None:
-            return
-        lost = self.loses(image, name)
-        if lost != image and any(
-            disk.name == lost.name and disk.resolve() == lost for disk in index.disks
-        ):
-            message = f"{lost}: is configured as a disk; detach that disk first"
-            raise StorageError(StorageFault.INVALID, message)
-        if supports_differencing(image):
-            its_own = (image, *(snapshot.path for snapshot in list_snapshots(image)))
-            require_no_orphans(lost, but=its_own, index=index)
 
 
 TAKE = SnapshotChange(

@@ -12,6 +12,7 @@ from pyiscsi_target.admin.control.messages import on_progress
 from pyiscsi_target.admin.control.requests import ChangeSnapshotRequest, SnapshotRequest
 from pyiscsi_target.admin.handlers.snapshot_request import change_labels, change_snapshots
 from pyiscsi_target.admin.handlers.snapshots import _StillBusy
+from pyiscsi_target.disks.dependents import Dependents
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.deletion_mark import deletion_mark
@@ -30,7 +31,7 @@ class Disks(_Files):
     """Raw files with the snapshot "old", which no request changes: it only lists its `steps`."""
 
     def __init__(self, directory, held):
-        super().__init__([], held, None)
+        super().__init__([], held, None, Dependents)
         self.images = {name: directory / f"{name}.img" for name in NAMES}
         for image in self.images.values():
             image.write_bytes(bytes(512))
@@ -180,8 +181,8 @@ async def test_only_a_jobs_snapshot_can_be_made_to_expire_again(disks):
     ("job", "read_only", "checks"),
     [
         ("hourly", False, {"require_schedulable"}),
-        ("", True, {"require_no_orphans"}),
-        ("", None, {"require_no_orphans"}),  # a file without a config
+        ("", True, {"require_unneeded"}),
+        ("", None, {"require_unneeded"}),  # a file without a config
     ],
 )
 async def test_checks_of_a_new_snapshot_depend_on_its_job_and_disk(
@@ -192,8 +193,8 @@ async def test_checks_of_a_new_snapshot_depend_on_its_job_and_disk(
     if read_only is not None:
         disks.units = dict.fromkeys(NAMES, make_disk(DiskSettings(read_only=read_only)))
     await change(disks, TAKE, job=job)
-    assert disks.calls.keys() == {*checks, "check", "take_snapshot"}
-    assert disks.calls["check"]["is_served"]
+    assert disks.calls.keys() == {*checks, "require_takeable", "take_snapshot"}
+    assert disks.calls["require_takeable"]["is_served"]
     assert disks.calls["take_snapshot"]["size_bytes"] == 512
 
 

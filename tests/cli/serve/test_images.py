@@ -16,7 +16,6 @@ from pyiscsi_target.server.identity.lun_history import remember_luns
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.file.locks import open_locked
 from pyiscsi_target.util.errors import ExpectedError, UsageError
-from tests.support.frontends.commands import change
 from tests.support.servers.live import MIB, serving
 
 NODE = "iqn.1991-05.com.microsoft:node1"
@@ -172,17 +171,6 @@ def test_allow_that_would_replace_a_saved_network_is_rejected(tmp_path, capsys):
     with pytest.raises(ConfigError, match=f"does not include {NODE}"):
         config_for(images(tmp_path, "a.img"), Options(allow=[NODE]))
     assert f"deny {path} {NETWORK}" in capsys.readouterr().err
-
-
-async def test_detached_image_returns_with_a_warning_about_its_settings(tmp_path, capsys):
-    both = images(tmp_path, "a.img", "b.img")
-    path = config_for(both, Options(MIB, NEW.allow, NEW.portals, web="off"))
-    async with serving(load_config(path), tmp_path):
-        pass
-    await change(path, "disk", "change", "b", "--set", "write_cache=false")
-    await change(path, "disk", "detach", "b")
-    config_for(both, NEW)
-    assert "write_cache = false" in capsys.readouterr().err
 
 
 def test_invalid_existing_config_is_an_error(tmp_path):

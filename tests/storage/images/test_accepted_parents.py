@@ -17,8 +17,10 @@ def chain(request, tmp_path):
     parent, child = tmp_path / f"golden{request.param}", tmp_path / f"child{request.param}"
     done("create", parent, "--size", 8 * MIB)
     done("create", child, "--parent", parent)
+    hidden = child.rename(tmp_path / "hidden")  # or the resize would be refused
     done("resize", parent, 9 * MIB)
     done("resize", parent, 8 * MIB)
+    hidden.rename(child)
     return parent, child
 
 

@@ -5,16 +5,16 @@ import os
 
 import pytest
 
+from pyiscsi_target.disks.dependents import Dependents
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.new_file import replacement_for
-from pyiscsi_target.storage.formats import ImageFormat, format_of
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.compact import compact_image
-from pyiscsi_target.storage.images.merge import merge_image
-from pyiscsi_target.storage.images.orphans import ChildIndex
-from pyiscsi_target.storage.images.snapshot_changes import DELETE
 from pyiscsi_target.storage.open import open_image
+from tests.support.frontends.commands import fails, succeeds
+from tests.support.servers.live import config_of
 from tests.support.storage.snapshots import change_snapshots
 
 MIB = 1 << 20
@@ -38,7 +38,7 @@ def test_snapshot_with_a_user_created_child_cannot_be_deleted(image):
     change_snapshots("snapshot", [image], "two")
     snapshot, child = (image.with_stem(stem) for stem in ("data@one", "lab"))
     create_child(child, snapshot)
-    assert ChildIndex().children_of(snapshot) == [image.with_stem("data@two"), child]
+    assert Dependents().children_of(snapshot) == [image.with_stem("data@two"), child]
     with pytest.raises(StorageError, match=rf"is the parent of {child}.*disk convert {child} COPY"):
         change_snapshots("delete-snapshot", [image], "one")
     open_image(child, read_only=True).close_blocking()
@@ -58,13 +58,14 @@ def test_children_next_to_other_configured_disks_are_found(image):
     odd = image.parent / "odd.disk"
     create_child(image.with_stem("odd"), snapshot)
     image.with_stem("odd").rename(odd)
-    disks = {folder / "raw.img": ImageFormat.RAW, odd: format_of(image)}
-    DELETE.check(image, "one", ChildIndex())
-    for unsuitable in ({}, {odd: ImageFormat.RAW}):
-        assert ChildIndex(unsuitable).children_of(snapshot) == [image]
-    assert ChildIndex(disks).children_of(snapshot) == [image, odd, folder / image.name]
-    with pytest.raises(StorageError, match="is the parent of"):
-        DELETE.check(image, "one", ChildIndex(disks))
+    disks = {
+        "raw": {"path": "others/raw.img"},
+        "odd": {"path": odd.name, "format": image.suffix[1:]},
+    }
+    config = config_of(image.parent, disks=disks)
+    assert Dependents([config]).children_of(snapshot) == [image, odd, folder / image.name]
+    config = config_of(image.parent, disks={"odd": {"path": odd.name}})
+    assert Dependents([config]).children_of(snapshot) == [image]
 
 
 @pytest.mark.slow
@@ -89,12 +90,12 @@ async def test_merge_is_rejected_if_another_image_needs_either_file(image):
     create_child(two, image)
     create_child(grandchild, two)
     for merged, needed, child in ((one, image, two), (two, image, one)):
-        with pytest.raises(StorageError, match=f"{needed}: is the parent of {child};"):
-            await merge_image(merged, lambda done, total: None)
+        assert f"{needed}: is the parent of {child};" in await fails(
+            "disk", "merge", merged, status=1
+        )
     one.unlink()
-    with pytest.raises(StorageError, match=f"{two}: is the parent of {grandchild};"):
-        await merge_image(two, lambda done, total: None)
-    assert await merge_image(grandchild, lambda done, total: None) == two
+    assert f"{two}: is the parent of {grandchild};" in await fails("disk", "merge", two, status=1)
+    await succeeds("disk", "merge", grandchild)
 
 
 async def test_compacted_parent_still_matches_its_child(image):
@@ -125,7 +126,7 @@ def test_unrelated_files_are_not_reported_as_children(image):
     replacement_for(image).write_bytes(whole)  # left by a crash
     copy = image.with_stem("copy")
     copy.write_bytes(whole)
-    found = ChildIndex().children_of(snapshot)
+    found = Dependents().children_of(snapshot)
     assert {image, copy} <= set(found)
     assert all(path.stem.startswith(("damaged", "cut")) for path in set(found) - {image, copy})
 

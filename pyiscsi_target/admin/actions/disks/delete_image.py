@@ -7,6 +7,7 @@ from pydantic import Field
 
 from ....config.model import Config
 from ....config.values import format_size
+from ....disks.identity.known_images import KnownImage
 from ....server.reload.change import Predicate, Subject
 from ....storage.file.allocation import space_used
 from ....storage.file.file_mark import file_mark
@@ -32,6 +33,9 @@ class DeleteImage(Action):
 
     Only an image that this server has created and detached is deleted, and only if it is not in
     use and is not the parent of another image. Backups of the disk are kept.
+
+    If the image is a differencing image whose drive is gone for good, this command deletes nothing,
+    but releases its parents, which are otherwise kept for it.
     """
 
     command = "disk delete-image"
@@ -59,6 +63,8 @@ class DeleteImage(Action):
             how = context.wording(cli=" with --confirm", web="")
             raise UsageError(f'nothing was deleted; to confirm, repeat the name "{self.name}"{how}')
         with context.edit() as edit:  # so that no other action attaches the image meanwhile
+            if absent := context.dependents(edit.config).absent_disk(self.name):
+                return self._give_up(context, edit.config, absent)
             path, *snapshots = files = self._deletable(edit.config, context.file)
             try:
                 with Locks() as locks:
@@ -82,6 +88,17 @@ class DeleteImage(Action):
                 raise ControlError(f"{path}: {reason(error)}") from error
         report_event(edit.config.server.state_dir, "image_deleted", name=self.name, path=str(path))
         return Outcome((f'Deleted {path}, the image of disk "{self.name}".',), result=facts)
+
+    def _give_up(self, context: ActionContext, config: Config, image: KnownImage) -> Outcome:
+        """Release the parents of an image that is absent."""
+        context.ask(config, "give_up_image", disk=self.name, dry_run=context.dry_run)
+        facts = {"disk": self.name, "path": str(image.path), "freed_bytes": 0}
+        if context.dry_run:
+            details = [f"{image.path} is unavailable, and its parents will be released"]
+            row = change("removed", Subject("image of disk", self.name), details)
+            return Outcome(changes=(row,), result=facts)
+        line = f"{image.path} is unavailable, so nothing was deleted. Its parents were released."
+        return Outcome((line,), result=facts)
 
     def _deletable(self, config: Config, file: Path) -> list[Path]:
         """Return the image and snapshot files to delete, or raise an error if they must stay.

@@ -7,14 +7,15 @@ from pathlib import Path
 
 from typing_extensions import TypedDict
 
+from ....backup.originals import original_with
 from ....config.load import ConfigError, disk_files
 from ....config.model import Config
+from ....disks.dependents import Dependents
 from ....disks.identity.detached import DetachedImage, recorded_images
 from ....log import iso_time
 from ....storage.base import StorageError
 from ....storage.file.allocation import space_used
 from ....storage.file.locks import require_unused
-from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
 from ....storage.images.snapshots import list_snapshots
@@ -56,8 +57,8 @@ class DetachedImages:
         # Include the running config, because a disk that was removed from the file is served until
         # the next reload. If its target is disabled, its image is not even locked.
         configs = (config, running_config(file, config.server.state_dir, config))
-        self._disks = [disk for version in configs for disk in version.disks.values()]
-        used = {path for disk in self._disks if (path := image_path(disk.path, file.parent))}
+        disks = [disk for version in configs for disk in version.disks.values()]
+        used = {path for disk in disks if (path := image_path(disk.path, file.parent))}
         names = {name for version in configs for name in version.disks}
         self._used_ids = used_ids = set(map(orphans.identity, used))
         self.by_name = {
@@ -65,8 +66,8 @@ class DetachedImages:
             for image in recorded_images(config.server.state_dir)
             if image.name not in names and orphans.identity(image.path) not in used_ids
         }
-        known = (*used, *(image.path for image in self.by_name.values()))
-        self._directories = {path.parent for path in known} | {*config.server.disk_folders}
+        versions = configs[:1] if configs[1] is config else configs
+        self._dependents = Dependents(versions, original_with)
 
     def report(self) -> list[DetachedImageInfo]:
         """Describe the images, sorted by name."""
@@ -112,9 +113,9 @@ class DetachedImages:
         files = {orphans.identity(file): file for file in (path, *snapshots)}
         if not self._used_ids.isdisjoint(files):
             return "one of its snapshots is configured as a disk"
-        found = (child for file in files.values() for child in self._children(file))
-        if children := [child for child in found if orphans.identity(child) not in files]:
-            return f"it is the parent of {orphans.listed(children)}"
+        for file in files.values():
+            if why := self._dependents.why_needed(file, but=files.values()):
+                return f"it {why}" if file == path else f"its snapshot {file} {why}"
         if image.is_modified:
             return "it was modified after it was detached"
         for other in server_configs(self._file.parent):
@@ -124,20 +125,6 @@ class DetachedImages:
             except ConfigError:
                 return f"{other} may use it, but cannot be read"
         return None
-
-    def _children(self, parent: Path) -> list[Path]:
-        """Return the image's children in all known directories.
-
-        This includes children that are in the config, but have yet to be created.
-        """
-        image_format, parent_id = format_of(parent), orphans.identity(parent)
-        found = self._neighbors.children(parent, image_format, self._directories)
-        found += [
-            Path(disk.path)
-            for disk in self._disks
-            if disk.differencing_of and orphans.identity(disk.differencing_of) == parent_id
-        ]
-        return sorted(set(found))
 
 
 def _why_locked(path: Path) -> str | None:

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from ....config.model import Config, DiskConfig
+from ....disks.dependents import Dependents
 from ....disks.file_checks import require_resizable
 from ....storage.base import StorageError, StorageFault
 from ....storage.blocks.chain import ParentFolders
 from ....storage.file.locks import Locks
 from ....storage.images.merge import Progress
-from ....storage.images.orphans import NO_IMAGES, Images
 from ....storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
 from ....storage.images.snapshot_deletion import Deletion
 from ....storage.images.snapshot_marks import require_no_snapshot
@@ -34,6 +34,10 @@ class ImageFiles(ActionContext):
     """Presents the files in `names` as the disks of a config whose server is not running."""
 
     names: Sequence[str] = ()
+    find_dependents: Callable[[], Dependents] = Dependents
+
+    def dependents(self, config: Config) -> Dependents:
+        return self.find_dependents()
 
     def load(self) -> Config:
         files = {name: str(Path(name).absolute()) for name in self.names}
@@ -63,7 +67,7 @@ class ImageFiles(ActionContext):
         model = SnapshotRequest if request in CHANGES else ChangeSnapshotRequest
         wanted = model.model_validate(arguments)
         with ExitStack() as held:
-            files = _Files(wanted.disks, held, self.parent_folders)
+            files = _Files(wanted.disks, held, self.parent_folders, self.find_dependents)
             if isinstance(wanted, ChangeSnapshotRequest):
                 return run_inline(change_labels(files, wanted))
             # Run without an event loop, which would keep Ctrl-C from interrupting a long copy.
@@ -91,8 +95,13 @@ class _Files:
     validator_ports: Collection[str] = ()
 
     def __init__(
-        self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders
+        self,
+        names: Sequence[str],
+        held: ExitStack,
+        parent_folders: ParentFolders,
+        find_dependents: Callable[[], Dependents],
     ) -> None:
+        self._find_dependents = find_dependents
         self._held = held
         self._locks = held.enter_context(Locks())
         self._parent_folders = parent_folders
@@ -120,8 +129,8 @@ class _Files:
         with open_image(image, read_only=True, parent_folders=self._parent_folders) as store:
             return store.size_bytes
 
-    def configured_images(self) -> Images:
-        return NO_IMAGES
+    def dependents(self) -> Dependents:
+        return self._find_dependents()
 
     def size_bytes(self, disk: str) -> int | None:
         return self._sizes_bytes.get(disk)

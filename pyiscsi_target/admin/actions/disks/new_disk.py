@@ -13,6 +13,7 @@ from ....config.editing.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.values import format_size
+from ....disks.dependents import Dependents
 from ....disks.file_checks import parent_warning
 from ....disks.identity.detached import (
     announce_new_disk,
@@ -32,7 +33,6 @@ from ....storage.ceph.image import Login, NoImage
 from ....storage.file.new_file import require_valid_name
 from ....storage.formats import FORMATS, ImageFormat, format_of
 from ....storage.images.in_ceph import name_in_ceph, open_in_ceph
-from ....storage.images.neighbors import Neighbors
 from ....storage.images.snapshots import list_snapshots
 from ....storage.images.source import open_source
 from ....storage.open import open_store
@@ -105,7 +105,7 @@ def new_disk(
     _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
     block_size = store.capabilities.logical_block_bytes
     image_format = FORMATS[format_name] if format_name else format_of(image)
-    if not ignore_children and (children := Neighbors().children(image, image_format)):
+    if not ignore_children and (children := Dependents().children_of(image, image_format)):
         inform(logging.WARNING, parent_warning(image, children))
     if image_format is ImageFormat.RAW:
         found = partitioned_block_size(image)

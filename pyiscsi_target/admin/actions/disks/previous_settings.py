@@ -5,31 +5,38 @@ example.
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
 
+from ....config.editing.create import NewDisk
 from ....config.editing.edit import inline_text
-from ....config.model import Config, DiskConfig
+from ....config.model import DiskConfig
 from ....config.tables.fields import LoadContext, Trait, keys_with
 from ....disks.identity.detached import recorded_images
 from ....disks.identity.document import Detachment
 from ....disks.identity.images import KnownDisks
 from ....storage.create import SECTOR_BYTES
+from ....storage.directories import folders_of
 from ....storage.images.orphans import identity, parents_of
 from ..configs import relative_path
-from ..context import ActionContext, Inform
+from ..context import Inform
+from .new_disk import new_disk
 
 
 def previous_settings(
-    name: str, image: Path, config: Config, known: KnownDisks, context: ActionContext
+    name: str, image: Path, file: Path, known: KnownDisks, disks: Collection[DiskConfig]
 ) -> dict[str, Any]:
-    """Return the settings of the detached disk `name`, including its write protection."""
+    """Return the settings of the detached disk `name`, including its write protection.
+
+    `disks` are those that the config `file` already has.
+    """
     former_names = known.names_of(image)
     # Also compare file identities, because `image` may be a link to a recorded image.
-    for recorded in recorded_images(config.server.state_dir):
+    for recorded in recorded_images(known.state_dir):
         if identity(recorded.path) == identity(image):
             former_names.append(recorded.name)
     detachment = known.detachment_of(name)
@@ -41,30 +48,62 @@ def previous_settings(
     # Drop a setting that must be unique, such as a serial number, if another disk now has the same
     # value. That disk may be a copy of this image.
     for key in keys_with(Trait.UNIQUE, DiskConfig):
-        if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
+        if any(getattr(disk, key) == settings.get(key, "") for disk in disks):
             del settings[key]
     parent = settings.pop("differencing_of", None)
     if parent and identity(Path(parent)) in map(identity, parents_of(image)):
-        settings["differencing_of"] = relative_path(Path(parent), context.file)
+        settings["differencing_of"] = relative_path(Path(parent), file)
     return settings
 
 
-def warn_of_lost_settings(name: str, image: Path, known: KnownDisks, inform: Inform) -> None:
-    """Warn that a detached disk loses its settings when `serve` or `init` adds it again."""
-    detachment = known.detachment_of(name)
-    if settings := _protection(detachment) | detachment.other_settings:
-        inform(
-            logging.WARNING,
-            f'{image}: disk "{name}" was detached, and is added without its previous settings; to'
-            f" keep them, add these to its table in the config: {inline_text(settings)}",
-        )
+def with_previous_settings(
+    name: str,
+    image: Path,
+    size_bytes: int | None,
+    file: Path,
+    size_option: str,
+    inform: Inform,
+    *,
+    known: KnownDisks,
+    disks: Collection[DiskConfig] = (),
+) -> NewDisk:
+    """Like `new_disk`, but if the image is that of a detached disk, its settings return."""
+    keys = previous_settings(name, image, file, known, disks)
+    parent = keys.get("differencing_of")
+    new = new_disk(
+        image,
+        size_bytes,
+        file,
+        size_option,
+        inform,
+        state_dir=known.state_dir,
+        parent_folders=folders_of(file.parent / parent) if parent else (),
+        ignore_children=bool(keys.get("read_only") or keys.get("discard_on_exit")),
+    )
+    block_size = keys.pop("block_size", new.block_size)
+    table = {"path": new.path, "block_size": block_size, **keys}
+    for key in outdated_keys(table, keys, image, file, inform):
+        del keys[key]
+    if keys:
+        inform(logging.INFO, f'Disk "{name}" has its previous settings again: {inline_text(keys)}')
+    return replace(new, block_size=block_size, other_keys=keys)
+
+
+def outdated_keys(
+    table: Mapping[str, Any], previous: Iterable[str], image: Path, file: Path, inform: Inform
+) -> list[str]:
+    """Return the `previous` keys that a disk's table can no longer have, and warn of each."""
+    outdated = sorted(_rejected_keys(table, file).intersection(previous))
+    for key in outdated:
+        inform(logging.WARNING, f"{image}: its previous {key} no longer applies")
+    return outdated
 
 
 def _protection(detachment: Detachment) -> dict[str, Any]:
     return detachment.model_dump(include={"read_only", "discard_on_exit"}, exclude_defaults=True)
 
 
-def rejected_keys(table: Mapping[str, Any], file: Path) -> set[str]:
+def _rejected_keys(table: Mapping[str, Any], file: Path) -> set[str]:
     """Return the keys that a disk cannot have, such as `space_limit` after a conversion to raw."""
     try:
         DiskConfig.model_validate(table, context=LoadContext(file.absolute().parent))

@@ -73,11 +73,10 @@ def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
             images[disk] = files[disk]
     if not images:
         raise UsageError(f"{context.file} has no disk to take a snapshot of")
-    formats = {image: config.disks[disk].image_format for disk, image in files.items()}
-    index = orphans.ChildIndex(formats)
+    dependents = context.dependents(config)
     for disk, image in images.items():
         why = why_unschedulable(image)
-        if children := index.children_of(image):
+        if children := dependents.children_of(image):
             why = f"it is the parent of {orphans.listed(children)}, which would become unusable"
         if why:
             message = f'no snapshot was created, because of disk "{disk}": {why}'

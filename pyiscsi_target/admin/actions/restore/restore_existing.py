@@ -52,6 +52,10 @@ def check_existing(disk: RestoredDisk, copy: Image) -> CheckedDisk:
     # Read the seed first, because opening the disk may generate one.
     seed = current_seeds(disk.config)[disk.name]
     way = _choose_way(disk, copy)
+    settings = disk.config.disks[disk.name]
+    file = image_path(settings.path, base_dir_of(context.file))
+    if file is not None and way is not Way.RECREATE:
+        context.dependents(disk.config).require_unneeded(file, settings.image_format)
     if disk.adoption(way, copy) is Adoption.NEVER_SERVED:
         require_state_dir(disk.config.server.state_dir, base_dir_of(context.file))
         seed = copy.seed
