@@ -1,21 +1,21 @@
 """`--keep` tells disks apart by identity, and `backups list` explains what it keeps."""
 
 import copy
-import shutil
 
 import pytest
 
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import write_manifest
+from pyiscsi_target.util.files import remove_tree
 from tests.support.storage.backups import content, run
 
 pytestmark = pytest.mark.slow
 
 
 def lose_volume(lab):
-    """Recreate the disks under their old names, as a container does with an empty volume."""
-    shutil.rmtree(lab.state_dir)
-    lab.state_dir.mkdir()
+    """Recreate the disks under their old names, as a container does with an emptied volume."""
+    for entry in lab.state_dir.iterdir():
+        remove_tree(entry)
     for seed, name in enumerate(lab.disks, start=7):
         lab.disks[name] = content(seed)
         (lab.directory / f"{name}.img").write_bytes(lab.disks[name])

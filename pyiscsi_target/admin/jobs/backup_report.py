@@ -97,7 +97,7 @@ class KeptReport(TypedDict):
 
     disk: str
     removed: bool
-    """Whether the disk has been removed, so that `backups forget --disk` releases its copies."""
+    """Whether the disk has been removed, and `backups forget --disk` lets its copies expire."""
     backups: list[str]
     reason: str
     remedy: str

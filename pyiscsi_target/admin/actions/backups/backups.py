@@ -162,7 +162,7 @@ class ForgetDestination(Action):
     again, and the backups that were marked when it was refused can expire.
 
     With --disk, only a removed disk is forgotten. The next backup with --keep then begins by
-    deleting the backups that were kept for that disk alone.
+    deleting the backups that were kept for that disk alone, unless they may be another server's.
     """
 
     command = "backups forget"

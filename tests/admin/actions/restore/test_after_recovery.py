@@ -88,5 +88,5 @@ def test_disks_of_a_lost_server_are_not_offered_for_release(tmp_path, loss):
     assert "restore that server first" in run(*forget)
     if "new disk" in loss:
         lab.back_up()
-        assert [one["removed"] for one in kept()] == [True, True]
+        assert ["delete" in entry["remedy"] for entry in kept()] == [True, True]
         assert "restore that server first" not in run(*forget)

@@ -209,5 +209,5 @@ async def test_backup_with_a_lost_identity_is_not_offered_for_release(tmp_path):
         forget = ("backups", "forget", lab.config, lab.destination, "--disk", "a", "--dry-run")
         assert "restore-identity" in await command(*forget)
         await command("backups", "restore-identity", lab.config, "--keep-current")
-        assert await kept() == [(True, True)]
+        assert await kept() == [(False, False)]  # they are from another state directory
         assert "restore-identity" not in await command(*forget)

@@ -356,7 +356,7 @@ async def test_an_empty_server_finds_the_backups_and_offers_the_old_jobs(tmp_pat
         assert not load_config(page.config).jobs
         (job,) = (await page.ask("/api/backups"))[1]["found"][0]["jobs"]
         preview = await page.preview(**job)
-        assert f"Its first run will delete: {oldest.name}" in preview["warnings"]
+        assert "Its first run will delete none of them." in preview["warnings"]
         await page.do(preview)
         assert load_config(page.config).backup_jobs["nightly"].destination == oldest.parent
         assert not (await page.ask("/api/backups"))[1]["found"][0]["jobs"]
