@@ -56,7 +56,9 @@ class ChangeTracker:
     """Tracks the changed blocks and the running backup of one disk, as it is opened and closed."""
 
     def __init__(self, unit: LogicalUnit, state_dir: Path) -> None:
-        self.is_restoring = False  # a backup is being restored into the disk
+        self.is_restoring = (
+            False  # a restore is running, so it may open the disk that it has marked
+        )
         self.has_local_writer = False  # a program on this machine writes to the image too
         self._loop: asyncio.AbstractEventLoop | None = None  # None until the disk is first opened
         self._unit = unit

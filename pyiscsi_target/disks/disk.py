@@ -221,9 +221,10 @@ class ServedDisk:
     def mark_not_ready(self, error: Exception) -> None:
         """Fail all commands from now on. Each distinct reason is logged once."""
         reason = str(error) or repr(error)
+        self.remedies = remedies_of(error)
         if self.why_not_ready == reason:
             return
-        self.why_not_ready, self.remedies = reason, remedies_of(error)
+        self.why_not_ready = reason
         self.missing_parent = error.parent if isinstance(error, MissingParent) else None
         self.tracker.invalidate(reason)
         fault = error.fault if isinstance(error, StorageError) else StorageFault.INVALID
@@ -573,6 +574,18 @@ class ServedDisk:
         if self._opening is not None:
             self._opening.cancel()
             await asyncio.gather(self._opening, return_exceptions=True)
+
+    async def stop_retrying(self) -> bool:
+        """Like `stop_opening`, but let a running attempt finish, because its thread locks the file.
+
+        Returns whether the disk was still being opened.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ATTEMPT_WAIT_S), self._attempt:
+                pass
+        was_opening = self._opening is not None and not self._opening.done()
+        await self.stop_opening()
+        return was_opening
 
     async def end(self) -> None:
         """Close the disk once its running writes have finished."""

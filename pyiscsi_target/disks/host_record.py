@@ -1,8 +1,9 @@
 """Remembers which disks each host was given, and stores the stale hosts and writers of each disk.
 
 `scsi.stale_hosts` has the rule. A host is remembered until its last session on a target logs out
-without being asked to. A host that is not remembered is never stale. Disks are identified by their
-seeds, so the record is not affected by a rename, and also covers disks that are not being served.
+without being asked to. A host that is not remembered is stale only in a recovery period. Disks are
+identified by their seeds, so the record is not affected by a rename, and also covers disks that are
+not being served.
 
 The record has the boot ID of the machine that saved it. Closing a disk clears its writers, so
 writers with another boot ID date from a power failure.
@@ -14,6 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from time import time
 
 from pydantic import BaseModel, ValidationError
 
@@ -32,6 +34,7 @@ DOCUMENT = "hosts"
 PERIOD_S = 25.0
 RETRY_S = 2.0  # after a failed save
 CEPH_TIMEOUT_S = 5.0  # for the last save, if the cluster is not responding
+RECOVERY_S = 30 * 86400.0  # how long a host of a lost server may take to reconnect
 HOSTS_MAX = 1000  # bounds the record, because initiators choose their own names
 DETACHED_DISKS_MAX = 100  # that have stale hosts, which could still have them mounted
 
@@ -47,6 +50,8 @@ class _StoredDisk(BaseModel):
     refused: set[str]
     writers: set[str]
     has_failed: bool
+    recovery_ends_s: float = 0
+    known: list[str] = []
 
 
 class _Stored(BaseModel):
@@ -69,6 +74,14 @@ def machine_boot_id() -> str:
     return read_boot_id()
 
 
+def recovery_document(seeds: Iterable[str]) -> Document:
+    """Return the record for a new state directory, in which these disks begin a recovery period."""
+    record = HostRecord()
+    for seed in seeds:
+        record.begin_recovery(seed)
+    return record._document()
+
+
 class HostRecord:
     """The hosts of one server, or of a command that has locked its state."""
 
@@ -81,7 +94,6 @@ class HostRecord:
         self._served: dict[str, LogicalUnit] = {}  # by seed
         self._sessions: dict[str, dict[MappedNexus, str]] = {}  # by host, each with its target
         self._is_changed = False
-        self._is_running = False
         self._save_requested = asyncio.Event()
         self._saving = asyncio.Lock()
 
@@ -114,10 +126,10 @@ class HostRecord:
         self.serve(unit)
         self._changed()
 
-    def mark_replaced(self, unit: LogicalUnit, ping: Ping) -> None:
-        """Make the hosts stale that cannot know that the disk's content is about to be replaced."""
+    def mark_replaced(self, unit: LogicalUnit, ping: Ping | None) -> None:
+        """Make a disk's hosts stale before its content is replaced, unless they answered `ping`."""
         nexuses = unit.attentions.nexuses
-        responding = (nexus for nexus in nexuses if ping.has_responded(nexus))
+        responding = (nexus for nexus in nexuses if ping and ping.has_responded(nexus))
         present = {nexus.initiator_name for nexus in responding if not nexus.is_validator}
         absent = self._hosts_given(unit.stale_hosts.seed) - present
         unit.stale_hosts.mark(absent, Cause.CONTENT_REPLACED, nexuses)
@@ -127,6 +139,12 @@ class HostRecord:
     def mark_restored(self, seed: str) -> None:
         """Make all hosts of a disk stale that is restored while it is not being served."""
         self.of_disk(seed).mark(self._hosts_given(seed), Cause.CONTENT_REPLACED)
+
+    def begin_recovery(self, seed: str) -> None:
+        """Begin the recovery period of a disk that has come from another state directory."""
+        disk = self.of_disk(seed)
+        disk.set_recovery_end(time() + RECOVERY_S)
+        disk.known = sorted(self._hosts_given(seed))  # the usual rule applies to these
 
     def _hosts_given(self, seed: str) -> set[str]:
         lun_maps = {lun_map for maps in self._given.values() for lun_map in maps.values()}
@@ -152,6 +170,8 @@ class HostRecord:
 
     def remember_luns(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
         """Record the disks that a connected host has now."""
+        for unit in nexus.luns.values():
+            self._mark_if_unknown(unit.stale_hosts, nexus.initiator_name)
         lun_map = {(lun, unit.stale_hosts.seed) for lun, unit in nexus.luns.items()}
         lun_maps = self._given[nexus.initiator_name]
         # Machines that share a name can have different LUN maps, which depend on their addresses.
@@ -160,6 +180,13 @@ class HostRecord:
                 lun_map.add((lun, seed))
         if lun_maps.get(target) != frozenset(lun_map):
             lun_maps[target] = frozenset(lun_map)
+            self._changed()
+
+    def _mark_if_unknown(self, disk: StaleHosts, host: str) -> None:
+        """Make a host stale if it gets a disk for the first time in the disk's recovery period."""
+        if _is_recovering(disk) and host not in disk.known:
+            disk.known = [*disk.known, host][-HOSTS_MAX:]
+            disk.mark([host], Cause.CONTENT_REPLACED)
             self._changed()
 
     def session_ended(self, nexus: MappedNexus, *, has_logged_out: bool) -> None:
@@ -208,9 +235,14 @@ class HostRecord:
 
     # In a server
 
+    async def create(self) -> None:
+        """Save a new record now, so that a restore can overwrite it even on a full drive."""
+        if not self._sequence:
+            self._is_changed = True
+            await self.try_to_save()
+
     async def run(self) -> None:
         """Save each change, and flush for idle writers, until cancelled."""
-        self._is_running = True
         flushes = BackgroundTasks()
 
         def end_period() -> None:
@@ -265,6 +297,7 @@ class HostRecord:
             disk = self._disks[seed] = StaleHosts(seed)
             disk.causes, disk.refused = stored_disk.stale, stored_disk.refused
             disk.writers = stored_disk.writers
+            disk.recovery_ends_s, disk.known = stored_disk.recovery_ends_s, stored_disk.known
             if has_rebooted or stored_disk.has_failed:
                 disk.lose_writes()
             elif self._boot_id == stored.boot_id:
@@ -274,10 +307,6 @@ class HostRecord:
     def _changed(self) -> None:
         self._is_changed = True
         self._save_requested.set()
-
-    async def save_before_restore(self) -> None:
-        """Save the hosts that a restore makes stale. Raises StateError if no server can retry."""
-        await (self.try_to_save() if self._is_running else self.save())
 
     async def try_to_save(self) -> bool:
         """Like `save`, but log an error, and return whether there was none."""
@@ -318,9 +347,9 @@ class HostRecord:
         for seed, disk in [*self._disks.items()]:
             if seed in self._served:
                 continue
-            if not (disk.causes or disk.writers):
+            if not _is_worth_storing(disk):
                 del self._disks[seed]
-            elif seed not in given:
+            elif seed not in given and not _is_recovering(disk):
                 detached.append(seed)
         for seed in detached[:-DETACHED_DISKS_MAX]:
             del self._disks[seed]
@@ -332,14 +361,7 @@ class HostRecord:
             for host, lun_maps in self._given.items()
         }
         disks = {
-            seed: {
-                "stale": dict(disk.causes),
-                "refused": sorted(disk.refused),
-                "writers": sorted(disk.writers),
-                "has_failed": disk.has_failed,
-            }
-            for seed, disk in [*self._disks.items()]
-            if disk.causes or disk.writers
+            seed: _stored(disk) for seed, disk in [*self._disks.items()] if _is_worth_storing(disk)
         }
         return {
             "sequence": self._sequence,
@@ -348,6 +370,26 @@ class HostRecord:
             "given": [*given.items()],
             "disks": disks,
         }
+
+
+def _is_recovering(disk: StaleHosts) -> bool:
+    return time() < disk.recovery_ends_s
+
+
+def _is_worth_storing(disk: StaleHosts) -> bool:
+    return bool(disk.causes or disk.writers) or _is_recovering(disk)
+
+
+def _stored(disk: StaleHosts) -> Document:
+    stored: Document = {
+        "stale": dict(disk.causes),
+        "refused": sorted(disk.refused),
+        "writers": sorted(disk.writers),
+        "has_failed": disk.has_failed,
+    }
+    if _is_recovering(disk):
+        stored |= {"recovery_ends_s": disk.recovery_ends_s, "known": [*disk.known]}
+    return stored
 
 
 def _seeds_in(lun_maps: Iterable[_LunMap]) -> set[str]:

@@ -2,13 +2,20 @@
 
 An operation takes all of its locks together and holds none while it waits. Operations therefore
 cannot deadlock, and one that waits for a busy disk does not delay those that need other disks.
+
+A backup restore holds the locks of its disks across several requests, its *steps*. Those locks
+delay every operation except its own steps.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Self
+
+current_restore: ContextVar[str | None] = ContextVar("current_restore", default=None)
+"""The ID of the restore whose step is running. A command sends it with each of its requests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +56,8 @@ class Operation:
     scope: Scope
     activity: str
     """Completes "the server is ...", as in `resizing disk "data"`."""
+    restore: str | None = None
+    """The ID of the restore that holds these locks for its steps."""
 
 
 class Busy(Exception):
@@ -68,16 +77,24 @@ class OperationLocks:
 
     def holder(self, scope: Scope) -> Operation | None:
         """Return the oldest operation that holds a part of `scope`."""
-        return next(
-            (operation for operation in self._running if operation.scope.overlaps(scope)), None
-        )
+        own_restore = current_restore.get()
+        for operation in self._running:
+            is_own = own_restore is not None and operation.restore == own_restore
+            if operation.scope.overlaps(scope) and not is_own:
+                return operation
+        return None
+
+    @property
+    def restores(self) -> int:
+        """The number of restores that hold locks for their steps."""
+        return sum(operation.restore is not None for operation in self._running)
 
     @contextmanager
-    def hold_now(self, scope: Scope, activity: str) -> Iterator[None]:
+    def hold_now(self, scope: Scope, activity: str, restore: str | None = None) -> Iterator[None]:
         """Hold the locks during the block. Raises Busy instead of waiting for them."""
         if (holder := self.holder(scope)) is not None:
             raise Busy(scope, holder)
-        operation = Operation(scope, activity)
+        operation = Operation(scope, activity, restore)
         self._running.append(operation)
         try:
             yield

@@ -4,47 +4,43 @@ The marker is a file in the state directory, which the operator may delete to se
 It is also recorded with the disk's identity, so that it follows a Ceph disk to another gateway,
 which then creates the file in its own state directory.
 
-A command marks all of its disks before it changes the first, and holds a lock while it runs. As
-long as that lock is held, a marker keeps only a disk that is being written offline. If the command
-dies, all of its markers take effect, so the disks are not left online with mixed content.
+The records of all disks are in one document. Saving it is the step that marks or releases all disks
+of a restore, so a crash cannot leave only some of them offline.
 """
 
 import asyncio
+import errno
 import json
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from enum import StrEnum
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from socket import gethostname
 from typing import Any
 
 from ..state.state_file import DamagedState
+from ..state.store import StateError, StateReader
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
 from ..storage.file.errors import open_error
 from ..storage.file.file_mark import file_mark
-from ..storage.file.os_lock import try_lock_byte
 from ..storage.open import open_image
 from ..util.durability import sync_directory, synced_file
 from ..util.files import remove
-from ..util.permissions import open_for_owner, open_lock_file
+from ..util.permissions import open_for_owner
 from ..util.remedy import Remedy
 from ..util.threads import run_in_thread
 from .backend import Backend
-from .identity.document import IdentityRecord, RestoreRecord
+from .identity.document import IdentityRecord, Records, RestoreRecord, load_records
 from .identity.records import state_errors
 
-_LOCK_FILE = "restore.lock"
+RESTORE_AGAIN = "Restore again"
+"""The label of the remedy for an interrupted restore."""
 
-
-class Stage(StrEnum):
-    """How far a running command has got with a marked disk."""
-
-    WAITING = "waiting"
-    WRITING = "writing"
-    WRITTEN = "written"
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+_NO_FILE = ""  # in a record: the disk is marked, but its marker file has yet to be created
 
 
 class RestoreMarker:
@@ -58,41 +54,11 @@ class RestoreMarker:
         self._format = backend.config.image_format
         self._file = _marker_file(backend.records.store.directory, backend.name)
 
-    def stage(self) -> str | None:
-        """The `Stage` of the disk, or None if it has no marker file."""
-        return _read(self._file).get("stage", Stage.WRITING) if self._file.exists() else None
-
-    def announce(self, command: int, arguments: dict[str, Any]) -> None:
-        """Mark a disk that the running `command` will restore with these `arguments`."""
-        # A disk that an earlier restore has left offline must stay so until it has been written.
-        stage = Stage.WRITING if self.exists() else Stage.WAITING
-        self._mark(stage=stage, command=command, arguments=arguments)
-
     def set(self) -> None:
-        """Mark the disk as being restored. On failure, a disk that had no marker still has none."""
-        self._mark(stage=Stage.WRITING)
-
-    def _mark(self, **changes: Any) -> None:
-        with self._errors(), ExitStack() as undo:
-            if not os.path.exists(self._file):
-                undo.callback(_delete, self._file)
-            content = _read(self._file) | changes
-            self._create(content.get("id") or secrets.token_hex(8), content)
-            undo.pop_all()
-
-    def clear(self) -> None:
-        """Remove the marker after the disk's restore, unless other disks belong to that restore."""
-        if not note_written(self._file.parent, self._disk):
-            self.remove()
-
-    def remove(self) -> None:
-        """Remove the marker, because the disk may be served as it is."""
-        if not (self.exists() or os.path.exists(self._file)):
-            return
+        """Mark the disk's current image again, for the restore that has marked the disk before."""
         with self._errors():
-            restore_id = _read(self._file).get("id")
-            _delete(self._file)
-            self._record(restore_id, None)
+            restore_id = _read(self._file).get("id") or secrets.token_hex(8)
+            self._create(restore_id, _arguments_in(self._file))
 
     def exists(self, *, dry_run: bool = False) -> bool:
         """Return whether the disk is marked, after reconciling the file with the record.
@@ -100,13 +66,8 @@ class RestoreMarker:
         With `dry_run`, neither of them is changed.
         """
         with self._errors():
-            record = None
-            # If the record is damaged, rely on the marker file, so that a served disk stays online.
-            with suppress(DamagedState):
-                record = (self._records.of(self._disk) or IdentityRecord()).restore
+            record = self._stored_record()
             has_file = os.path.exists(self._file)
-            if has_file and self.stage() != Stage.WRITING and _is_running(self._file):
-                return False
             if not record:
                 return has_file
             if record.marker is None:
@@ -117,10 +78,11 @@ class RestoreMarker:
                 return has_file
             if record.marker != _location(self._file):
                 if not dry_run:
-                    self._create(record.id, {"arguments": record.arguments})
+                    with suppress(OSError):  # the record alone keeps the disk offline
+                        self._create(record.id, record.arguments)
                 return True
             if not (has_file or dry_run):  # the operator has deleted the marker file
-                self._record(record.id, None)
+                self._records.change(self._disk, _entry(record.id, None))
             return has_file
 
     async def open_store(
@@ -137,7 +99,7 @@ class RestoreMarker:
             store = await open_unchecked()
             try:
                 if await first_data(store, 0, store.size_bytes) is None:
-                    await run_in_thread(self.remove)
+                    await run_in_thread(partial(remove_markers, [self]))
                     return store
                 # Mark the new file, so that later attempts do not search it for data again.
                 await run_in_thread(self.set)
@@ -161,30 +123,36 @@ class RestoreMarker:
 
     def interruption(self) -> StorageError:
         """Return the error that keeps the disk offline. Its remedy repeats the restore."""
-        # Older versions did not record the backup.
-        arguments = _read(self._file).get("arguments") or {"folder": None, "disk": self._disk}
+        remedy = _remedy(self._records.store, self._disk)
+        source = remedy.arguments.get("folder") or "a backup"
+        if "snapshot" in remedy.arguments:
+            source = f'snapshot "{remedy.arguments["snapshot"]}"'
         return StorageError(
             StorageFault.INVALID,
-            f"restoring it from {arguments['folder'] or 'a backup'} was interrupted; restore it"
-            f" again, or delete {self._file} to serve it as it is",
-        ).with_remedy(Remedy("Restore again", "restore-disk", arguments))
+            f"restoring it from {source} was interrupted; restore it again, or delete"
+            f" {self._file} to serve it as it is",
+        ).with_remedy(remedy)
+
+    def _stored_record(self) -> RestoreRecord | None:
+        # If the record is damaged, rely on the marker file, so that a served disk stays online.
+        with suppress(DamagedState):
+            return (self._records.of(self._disk) or IdentityRecord()).restore
+        return None
 
     def _is_replaced(self) -> bool:
         marked = _read(self._file).get("file")
         return bool(marked and self._image and file_mark(self._image) not in (None, marked))
 
-    def _create(self, restore_id: str | None, content: dict[str, Any]) -> None:
-        file = self._image and file_mark(self._image)
-        _write(self._file, content | {"id": restore_id, "file": file})
-        self._record(restore_id, _location(self._file), content.get("arguments"))
+    def _create(self, restore_id: str | None, arguments: dict[str, Any] | None) -> None:
+        self._write_file(restore_id, arguments)
+        sync_directory(self._file.parent)
+        self._records.change(self._disk, _entry(restore_id, _location(self._file), arguments))
 
-    def _record(
-        self, restore_id: str | None, location: str | None, arguments: dict[str, Any] | None = None
-    ) -> None:
-        record = RestoreRecord(id=restore_id, marker=location)
-        if arguments:
-            record |= RestoreRecord(arguments=arguments)
-        self._records.change(self._disk, IdentityRecord(restore=record))
+    def _write_file(self, restore_id: str | None, arguments: dict[str, Any] | None) -> None:
+        # A snapshot restore replaces the image itself, so another file there proves nothing.
+        image = None if _is_of_snapshot(arguments) else self._image
+        content = {"id": restore_id, "arguments": arguments, "file": image and file_mark(image)}
+        _write(self._file, content)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -195,53 +163,92 @@ class RestoreMarker:
             raise open_error(error, str(self._file)) from error
 
 
-@contextmanager
-def running_command(state_dir: Path) -> Iterator[int]:
-    """Yield a number for a command's markers, and lock that byte of the lock file meanwhile."""
-    command = secrets.randbits(48)
-    with ExitStack() as held:
-        with suppress(OSError):  # without locks, every marker takes effect immediately
-            file = held.enter_context(open(state_dir / _LOCK_FILE, "a+b", opener=open_lock_file))
-            try_lock_byte(file.fileno(), command, shared=False)
-        yield command
+def set_markers(markers: Sequence[RestoreMarker], arguments: dict[str, Any]) -> None:
+    """Mark all disks of a restore, whose action has these `arguments`.
 
-
-def is_being_restored(state_dir: Path, disk: str) -> bool:
-    """Return whether the command that has marked a disk is still running."""
-    return _is_running(_marker_file(state_dir, disk))
-
-
-def _is_running(marker: Path) -> bool:
-    if (command := _read(marker).get("command")) is None:
-        return False
-    with (
-        suppress(OSError),
-        open(marker.with_name(_LOCK_FILE), "a+b", opener=open_lock_file) as file,
-    ):
-        return not try_lock_byte(file.fileno(), command, shared=True)
-    return False
-
-
-def note_written(state_dir: Path, disk: str) -> bool:
-    """Record that a disk has its new content, if it is being restored together with others.
-
-    Returns whether that is so, in which case the marker must stay. Raises StorageError.
+    Blocking. Raises StorageError, after which some markers may exist.
     """
-    file = _marker_file(state_dir, disk)
-    content = _read(file)
-    if not content.get("arguments") or len(content["arguments"]["disk"]) == 1:
-        return False
-    try:
-        _write(file, content | {"stage": Stage.WRITTEN})
-    except OSError as error:
-        raise open_error(error, str(file)) from error
-    return True
+    first, new_id = markers[0], secrets.token_hex(8)
+    ids = {}
+    for marker in markers:
+        # Another gateway may have a marker file, which it deletes when a restore with its ID ends.
+        kept_id = None if _is_of_snapshot(arguments) else _read(marker._file).get("id")
+        ids[marker._disk] = kept_id if isinstance(kept_id, str) else new_id
+    with first._errors():
+        first._records.change_now({disk: _entry(ids[disk], _NO_FILE, arguments) for disk in ids})
+    with_file = {}
+    for marker in markers:
+        restore_id = ids[marker._disk]
+        with marker._errors():
+            try:
+                marker._write_file(restore_id, arguments)
+            except OSError as error:
+                # Restoring a snapshot frees space, so it must work on a full drive.
+                if error.errno not in _NO_SPACE or not _is_of_snapshot(arguments):
+                    raise
+            else:
+                with_file[marker._disk] = _entry(restore_id, _location(marker._file), arguments)
+    with first._errors():
+        sync_directory(first._file.parent)
+        first._records.change_now(with_file)
+
+
+def remove_markers(markers: Sequence[RestoreMarker]) -> None:
+    """Remove the markers of disks that may be served as they are. Blocking. Raises StorageError."""
+    if not markers:
+        return
+    first = markers[0]
+    with first._errors():
+        completed = {}
+        for marker in markers:
+            record = marker._stored_record()
+            if record and record.marker is not None:
+                completed[marker._disk] = _entry(record.id, None)
+        first._records.change_now(completed)
+    files = {marker: marker._file for marker in markers if os.path.exists(marker._file)}
+    for marker, file in files.items():
+        with marker._errors():
+            remove(file)
+    if files:
+        with first._errors():
+            sync_directory(first._file.parent)
+
+
+def restore_again(state_dir: Path, disk: str) -> Remedy:
+    """Return the remedy that repeats the interrupted restore of a disk. Blocking."""
+    return _remedy(StateReader(state_dir), disk)
+
+
+def _remedy(state: StateReader, disk: str) -> Remedy:
+    records: Records = {}
+    with suppress(StateError):
+        records = load_records(state)
+    record = records.get(disk, IdentityRecord()).restore
+    arguments = _arguments_in(_marker_file(state.directory, disk))
+    if record and record.marker is not None:
+        arguments = record.arguments or arguments
+    if not _is_of_snapshot(arguments):
+        # Older versions did not record the backup.
+        return Remedy(RESTORE_AGAIN, "restore-disk", arguments or {"folder": None, "disk": disk})
+    # A backup finds a renamed disk by its seed, but a snapshot needs the current names.
+    if record and (names := _disks_of(record.id, records)):
+        arguments = arguments | {"disk": names}
+    return Remedy(RESTORE_AGAIN, "restore", arguments)
+
+
+def _disks_of(restore_id: str | None, records: Records) -> list[str]:
+    """Return the current names of the disks of a restore."""
+    names = []
+    for name, record in records.items():
+        if record.restore and record.restore.id == restore_id and record.detached is None:
+            names.append(name)
+    return names
 
 
 def awaited_backup(state_dir: Path, disk: str) -> Path | None:
     """Return the backup that a disk needs, because its restore has not completed."""
-    arguments = _read(_marker_file(state_dir, disk)).get("arguments")
-    return Path(arguments["folder"]) if arguments else None
+    folder = _arguments_in(_marker_file(state_dir, disk)).get("folder")
+    return Path(folder) if isinstance(folder, str) else None
 
 
 def has_marker(state_dir: Path, disk: str) -> bool:
@@ -270,6 +277,7 @@ def marker_renamed(
     if os.path.exists(source):
         try:
             _write(target, _read(source))
+            sync_directory(state_dir)
         except OSError as error:
             raise open_error(error, str(target)) from error
     else:
@@ -279,6 +287,25 @@ def marker_renamed(
     yield entry
     if not (os.path.exists(source) and source.samefile(target)):  # names may differ only in case
         delete_marker(state_dir, old)
+
+
+def _entry(
+    restore_id: str | None, location: str | None, arguments: dict[str, Any] | None = None
+) -> IdentityRecord:
+    """Return the change to a disk's record. A `location` of None means that it is not marked."""
+    record = RestoreRecord(id=restore_id, marker=location)
+    if arguments:
+        record |= RestoreRecord(arguments=arguments)
+    return IdentityRecord(restore=record)
+
+
+def _is_of_snapshot(arguments: dict[str, Any] | None) -> bool:
+    return isinstance(arguments, dict) and "snapshot" in arguments
+
+
+def _arguments_in(file: Path) -> dict[str, Any]:
+    arguments = _read(file).get("arguments")
+    return arguments if isinstance(arguments, dict) else {}
 
 
 def _marker_file(state_dir: Path, disk: str) -> Path:
@@ -300,7 +327,6 @@ def _read(file: Path) -> dict[str, Any]:
 def _write(file: Path, content: dict[str, Any]) -> None:
     with synced_file(file, "wb", open_for_owner) as stream:
         stream.write(json.dumps(content).encode())
-    sync_directory(file.parent)
 
 
 def _delete(file: Path) -> None:

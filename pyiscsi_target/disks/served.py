@@ -41,7 +41,7 @@ from .identity.identities import (
     record_absent_disks,
     store_cache_off_by,
 )
-from .identity.records import DiskRecords, state_errors, warn_of_unsaved_record
+from .identity.records import DiskRecords, warn_of_unsaved_record
 from .identity.rollback import roll_back_records
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
@@ -103,6 +103,7 @@ class ServedDisks:
         self.use_state(state)
         self.offline.names = config.offline_disks
         await self.open_missing(config)
+        await self.hosts.create()
         with suppress(StateError):  # a full drive must not prevent the start
             await run_in_thread(partial(record_absent_disks, config.disks, state))
         await self.offline.close_idle(EVERYTHING)
@@ -257,13 +258,31 @@ class ServedDisks:
         configs = [disk.full_config for disk in islice(self.by_name.values(), 1)]
         return Dependents(configs, self._backup_with)
 
+    async def never_served(self, seeds: Mapping[str, str]) -> list[str]:
+        """Return the names whose seed this state directory has never served. Raises StateError."""
+        if not seeds:
+            return []
+        served: set[str] = set()
+        for record in (await run_in_thread(partial(load_records, self._state))).values():
+            if record.was_served:
+                served |= {record.seed, *record.former_seeds}
+        return [name for name, seed in seeds.items() if seed not in served]
+
     async def adopt_identity(
-        self, name: str, identity: Mapping[str, str], documents: Mapping[str, Document]
+        self,
+        name: str,
+        identity: Mapping[str, str],
+        documents: Mapping[str, Document],
+        *,
+        is_of_lost_server: bool,
     ) -> None:
         """Free a name for a disk that is being restored, and store its state. See `adoption`."""
         taken = self._names_other_than(name)
-        self.hosts.mark_restored(parse_record(name, identity).seed)
-        await self.hosts.save_before_restore()
+        seed = parse_record(name, identity).seed
+        if is_of_lost_server and await self.never_served({name: seed}):
+            self.hosts.begin_recovery(seed)
+        self.hosts.mark_restored(seed)
+        await self.hosts.save()
         await run_in_thread(partial(adopt_identity, self._state, name, taken, identity, documents))
 
     def _names_other_than(self, name: str) -> set[str]:
@@ -317,15 +336,6 @@ class ServedDisks:
         ping = Ping(self.units[name] for name in names)
         await ping.wait()
         return ping
-
-    async def mark_replaced(self, name: str, ping: Ping) -> None:
-        """Make hosts stale durably, just before a disk's content is replaced.
-
-        Raises StorageError.
-        """
-        self.hosts.mark_replaced(self.units[name], ping)
-        with state_errors():
-            await self.hosts.save_before_restore()
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run background work on disks, such as closing removed ones. `close` waits for it."""

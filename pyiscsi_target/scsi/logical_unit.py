@@ -122,7 +122,7 @@ class LogicalUnit:
             self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
         if returns:
-            self.stale_hosts.came_online(is_paused=self.tasks.quiesces > 0)
+            self.stale_hosts.came_online(is_paused=self.tasks.quiesces > 0 or self._is_withheld)
         # If an ejected disk stops being removable, load it now, because initiators no longer can.
         loads = self._ejected and not settings.removable
         if loads:
@@ -145,7 +145,7 @@ class LogicalUnit:
         self.tasks.outdate()
         self.note_waiting_writes()
         if self.store.is_ready:
-            self.stale_hosts.came_online(is_paused=False)
+            self.stale_hosts.came_online(is_paused=self._is_withheld)
         self.ranges.tokens.revoke_all()
         asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
         self.attentions.establish_for_others(asc)
@@ -262,6 +262,25 @@ class LogicalUnit:
         self._ejected = ejected
         self._update_readiness()
 
+    @property
+    def _is_withheld(self) -> bool:
+        return (Reason.WITHHELD, None) in self.slow_path
+
+    def withhold(self) -> None:
+        """Make the disk NOT READY until `end_restore`, even if its store is ready or replaced."""
+        self.slow_path.require(Reason.WITHHELD)
+        self.ranges.tokens.revoke_all()
+
+    def end_restore(self, *, is_changed: bool) -> None:
+        """Let initiators use the store again after a restore, which may have changed nothing."""
+        was_withheld = self._is_withheld
+        self.slow_path.release(Reason.WITHHELD)
+        if is_changed:
+            self.content_replaced()
+        elif was_withheld:
+            asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
+            self.attentions.establish_for_others(asc)
+
     def _update_readiness(self) -> None:
         if self._ejected or not self.store.is_ready:
             self.slow_path.require(Reason.NOT_READY)
@@ -270,6 +289,8 @@ class LogicalUnit:
 
     def why_not_ready(self) -> ScsiError | None:
         """Return the error for commands that need the medium, or None if it is ready."""
+        if self._is_withheld:
+            return not_ready(StorageFault.BUSY)
         if isinstance(self.store, AbsentStore):
             return medium_not_present() if self.settings.cdrom else not_ready(self.store.fault)
         return medium_not_present() if self._ejected else None

@@ -9,12 +9,15 @@ A host that boots reads the partition table before it writes, and one that only 
 That read ends its staleness, but only in a session that can be a fresh start
 (`fresh_start_commands`).
 
+A server that was recovered from a backup does not know which hosts had its disks. During such a
+disk's *recovery period*, every host is therefore stale when it first gets the disk.
+
 A power failure affects only the *writers*: the hosts that may have unflushed writes. A host's
 writes are written through until it is durably recorded as a writer, and it stops being one after
 an idle period and a flush. `disks.host_record` stores all of this, and finds the absent hosts.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from enum import StrEnum, auto
 
 from .sense import Asc, ScsiError, SenseKey
@@ -62,8 +65,10 @@ class StaleHosts:
         "has_failed",
         "has_page_cache",
         "is_replacing",
+        "known",
         "on_change",
         "recorded_writers",
+        "recovery_ends_s",
         "refused",
         "seed",
         "writers",
@@ -74,6 +79,8 @@ class StaleHosts:
         self.on_change = on_change  # called when there is something new to store
         self.causes: dict[str, Cause] = {}  # of the stale hosts
         self.refused: set[str] = set()  # the stale hosts that have had a command refused
+        self.recovery_ends_s = 0.0  # the time at which the recovery period ends, or 0 without one
+        self.known: list[str] = []  # the hosts that have got the disk in that period, oldest first
         self.has_page_cache = False  # whether the disk can lose writes, and so has writers
         self.has_failed = False  # a sync has failed, so the writers are stale once it is reopened
         self.writers: set[str] = set()
@@ -146,13 +153,28 @@ class StaleHosts:
     def clear_all(self) -> None:
         """Let every host write again, because each returns to a state that matches the disk."""
         self.clear([*self.causes])
+        self.set_recovery_end(0)
         self.is_replacing = False
+
+    def set_recovery_end(self, end_s: float) -> None:
+        if end_s != self.recovery_ends_s:
+            self.recovery_ends_s = end_s
+            self.known = []
+            self.on_change()
 
     def begin_replacement(self) -> None:
         """Make a host stale if one of its writes is rejected, or was while the disk was offline."""
         self.is_replacing = True
         for nexus in [*self._rejected]:
             self.write_rejected(nexus)
+
+    def undo_replacement(self, stale_before: Collection[str], recovery_ends_s: float) -> None:
+        """Clear the hosts that a replacement has made stale, because it has changed nothing."""
+        replaced = {host for host, cause in self.causes.items() if cause is Cause.CONTENT_REPLACED}
+        self.clear(replaced.difference(stale_before))
+        self.set_recovery_end(recovery_ends_s)
+        self.is_replacing = False
+        self._rejected.clear()
 
     def write_rejected(self, nexus: Nexus) -> None:
         """Note a write that cannot run now. Its host may retry it on other content."""

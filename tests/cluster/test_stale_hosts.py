@@ -3,125 +3,42 @@
 import asyncio
 import errno
 import shlex
-from contextlib import asynccontextmanager, closing
 
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session, cdbs
+from pyiscsi_target.client import CommandFailed, cdbs
 from pyiscsi_target.client.reservations import Reservations
 from pyiscsi_target.disks import host_record, ping
 from pyiscsi_target.disks.host_record import DOCUMENT
 from pyiscsi_target.scsi.reservations import ReservationType
-from pyiscsi_target.scsi.sense import SenseKey
 from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.scsi.task import Status
-from pyiscsi_target.server.access.acl import Source
-from pyiscsi_target.state.store import StateError, StateReader, StateStore
+from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.kept_layers import image_chain
-from tests.support.frontends.commands import change, result_of, succeeds
-from tests.support.servers.live import MIB, config_of, serving
+from tests.support.frontends.commands import succeeds
+from tests.support.scenarios.stale_hosts import (
+    BLOCK,
+    DISKS,
+    LINUX,
+    NODE,
+    OTHER,
+    RANDOM,
+    WINDOWS,
+    Lab,
+    is_allowed,
+    read,
+    write,
+)
+from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
 from tests.support.storage.vhdx_disks import child_of_full_image, kill_after_writes
-
-NODE, OTHER = "iqn.2026-11.example.test:node1", "iqn.2026-11.example.test:node2"
-WINDOWS, LINUX, RANDOM = map(bytes.fromhex, ("400001370000", "00023d000001", "80123456789a"))
-BLOCK = b"w" * 512
-DISKS = {name: {"path": f"{name}.img", "size": MIB} for name in ("data", "logs")}
-
-
-class Lab:
-    """A config with two disks, whose server can be killed, and whose machine can reboot."""
-
-    def __init__(self, directory, monkeypatch):
-        self.directory, self.state = directory, directory / "state"
-        self.file, self.boot_id = directory / "config.toml", "first"
-        self.configure()
-        monkeypatch.setattr(host_record, "machine_boot_id", lambda: self.boot_id)
-
-    def configure(self, disks=DISKS, **target):
-        self.config = config_of(self.directory, disks=disks, targets={TARGET: target})
-
-    @asynccontextmanager
-    async def serving(self, *, is_killed=False):
-        """A killed server leaves the record as it was last saved."""
-        async with serving(self.config, self.directory) as self.live:
-            self.hosts = self.live.app._disks.hosts
-            yield self.live
-            if is_killed:
-                await self.live.until(lambda: not self.hosts._is_changed)
-                await self.hosts.save()
-                stored = self.stored()
-        if is_killed:
-            self.store(stored)
-
-    def stored(self):
-        return StateReader(self.state).load(DOCUMENT)
-
-    def store(self, document):
-        with closing(StateStore(self.state)) as store:
-            store.save(DOCUMENT, document)
-
-    def unit(self, disk="data"):
-        return self.live.app._units[disk]
-
-    async def connect(self, name=NODE, isid=WINDOWS, cmd_sn=1, **options):
-        """Log in as a host that only reconnects."""
-        peer = await self.live.connect(**options)
-        peer.cmd_sn = cmd_sn
-        await peer.log_in(initiator=name, isid=isid)
-        for lun in self.live.app.running.luns_for(
-            TARGET, name, Source(peer.socket.getsockname()[0])
-        ):
-            await peer.ready(lun=lun)
-        return peer
-
-    def session(self, name=NODE):
-        """Like `connect`, for a host that answers pings."""
-        return Session.connect(Portal(*self.live.address()), TARGET, Initiator(name, WINDOWS))
-
-    async def leave(self, peer):
-        """Disconnect without a logout, as a saved host does."""
-        count = len(self.live.app.connections.sessions.by_key)
-        peer.close()
-        await self.live.until(lambda: len(self.live.app.connections.sessions.by_key) < count)
-
-    async def run(self, words):
-        return await change(self.file, *words.split())
-
-    async def reload(self, *options):
-        await succeeds("reload", self.file, *options)
-
-    async def lose_power(self):
-        """Let NODE write to "data", and OTHER only with FUA, before the machine reboots."""
-        async with self.serving(is_killed=True):
-            assert await write(await self.connect())
-            assert await write(await self.connect(OTHER), fua=True)
-        self.boot_id += " again"
-
-    def alerts(self):
-        return [alert.report() for alert in self.live.app.alerts.find()]
 
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
     return Lab(tmp_path, monkeypatch)
-
-
-def is_allowed(completion):
-    if completion.status == Status.GOOD:
-        return True
-    assert completion.data[4] == SenseKey.DATA_PROTECT  # after the length of the sense data
-    return False
-
-
-async def write(peer, lun=0, *, fua=False):
-    return is_allowed(await peer.command(cdbs.write_16(8, 1, fua=fua), data=BLOCK, lun=lun))
-
-
-async def read(peer, lba, lun=0):
-    return await peer.command(cdbs.read_16(lba, 1), read_bytes=512, lun=lun)
 
 
 # The rule
@@ -511,18 +428,6 @@ async def test_restore_with_reservations_lets_every_host_write(lab):
         assert not lab.stored()["disks"]
         assert await write(await lab.connect())
         assert await write(await lab.connect(OTHER))
-
-
-async def test_restore_without_a_server_is_refused_if_the_hosts_cannot_be_saved(lab, monkeypatch):
-    def fail(*_):
-        raise StateError("No space left on device")
-
-    async with lab.serving():
-        await save_disks(lab, "snapshot")
-        assert await write(await lab.connect())
-    monkeypatch.setattr(StateStore, "save", fail)
-    assert not (await result_of(lab.file, *RESTORES["snapshot"].split()))["ok"]
-    assert BLOCK in (lab.directory / "data.img").read_bytes()
 
 
 # Another disk at a LUN

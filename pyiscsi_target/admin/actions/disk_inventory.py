@@ -62,6 +62,8 @@ class SnapshotInfo(TypedDict):
 
     id: str
     """A GUID that no other snapshot has, even an earlier one with the same name."""
+    set_id: str | None
+    """The same for the snapshots of all disks that were taken together, or null if unknown."""
     name: str
     taken: str
     file_bytes: int
@@ -219,6 +221,7 @@ def _add_image(
                 "id": str(
                     uuid5(_SNAPSHOT_IDS, f"{info['name']}@{snapshot.name} {snapshot.taken_s:.3f}")
                 ),
+                "set_id": snapshot.label.set_id or None,
                 "name": snapshot.name,
                 "taken": iso_time(snapshot.taken_s),
                 "file_bytes": snapshot.file_bytes,

@@ -40,7 +40,7 @@ def _is_served(path: Path) -> bool:
     file = os.path.realpath(path)
     # `isdir` skips the directories to which Windows denies access.
     for directory in filter(os.path.isdir, path.absolute().parents):
-        for config in _configs_in(directory):
+        for config in configs_in(directory):
             with suppress(ConfigError):
                 if not config.samefile(path) and file in disk_files(config):
                     return True
@@ -83,10 +83,12 @@ def _may_be_config(path: Path) -> bool:
     return (has_table and is_config(path)) or (is_toml and not keys)
 
 
-def configs_with(images: Sequence[Path]) -> Iterator[tuple[Path, Config]]:
-    """Yield the configs in the first image's directory that use any of the images."""
+def configs_with(
+    images: Sequence[Path], among: Sequence[Path] | None = None
+) -> Iterator[tuple[Path, Config]]:
+    """Yield the configs that use any of the images, by default from the first one's directory."""
     wanted = {image.resolve() for image in images}
-    for path in _configs_in(images[0].parent):
+    for path in configs_in(images[0].parent) if among is None else among:
         try:
             config = load_config(path)
         except ConfigError:  # it probably belongs to another program
@@ -95,7 +97,8 @@ def configs_with(images: Sequence[Path]) -> Iterator[tuple[Path, Config]]:
             yield path, config
 
 
-def _configs_in(directory: Path) -> list[Path]:
+def configs_in(directory: Path) -> list[Path]:
+    """Return the files in `directory` that have the suffix of a config."""
     found = (path for suffix in CONFIG_SUFFIXES for path in directory.glob(f"*{suffix}"))
     return sorted(path for path in found if path.is_file())
 

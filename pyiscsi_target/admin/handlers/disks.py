@@ -37,6 +37,7 @@ from ..control.requests import (
 from ..control.schema import ReservationReport
 from ..control.streams import StreamingResponse
 from .backup import BackupRequests
+from .restore import RestoreRequests
 from .snapshots import initiators_of, quiesced, snapshot_requests, unknown_disk
 
 _log = logging.getLogger(__name__)
@@ -70,6 +71,7 @@ def disk_requests(disks: ServedDisks, *, is_served: bool = True) -> dict[str, Ha
         **DiskRequests(disks).handlers,
         **snapshot_requests(disks, is_served=is_served),
         **BackupRequests(disks).handlers,
+        **RestoreRequests(disks).handlers,
     }
     return {name: partial(with_open_disks, handler) for name, handler in handlers.items()}
 
@@ -121,8 +123,17 @@ class DiskRequests:
             if self._units or len({*request.ports.values()}) < len(request.ports):
                 raise ControlError("the target ports of this backup cannot be restored")
             documents[PORTS] = {"numbers": request.ports}
-        if not request.dry_run:
-            await self._disks.adopt_identity(request.disk, request.identity, documents)
+        if request.dry_run:
+            return {}
+        try:
+            await self._disks.adopt_identity(
+                request.disk,
+                request.identity,
+                documents,
+                is_of_lost_server=request.is_of_lost_server,
+            )
+        except StateError as error:
+            raise ControlError(f'disk "{request.disk}": {error}') from error
         return {}
 
     async def _enable_write_cache(self, request: DiskRequest) -> Json:
@@ -253,9 +264,10 @@ class DiskRequests:
             async with quiesced(self._disks, [disk.name] if device.replaces_open else []):
                 if reasons := harmful():
                     raise ControlError(reasons[0])
-                await self._disks.mark_replaced(disk.name, ping)
+                self._disks.hosts.mark_replaced(unit, ping)
+                await self._disks.hosts.save()
                 await disk.accept_device(device)
-        except StorageError as error:
+        except (StorageError, StateError) as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error
         return response
 

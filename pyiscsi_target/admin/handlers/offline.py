@@ -16,6 +16,7 @@ from contextlib import (
     contextmanager,
     suppress,
 )
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from socket import socket, socketpair
@@ -29,6 +30,7 @@ from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
 from ...disks.disk import ServedDisk
 from ...disks.file_checks import require_created
+from ...disks.operation_locks import current_restore
 from ...disks.served import ServedDisks
 from ...disks.state_router import StateRouter, state_to_change
 from ...state.store import is_in_use
@@ -123,7 +125,8 @@ def ask_for_data(
 def _local_server(sends: Callable[[socket], Coroutine[Any, Any, None]]) -> Iterator[socket]:
     """Return a socket connected to a thread that stands in for the server."""
     ours, theirs = socketpair()
-    thread = Thread(target=lambda: asyncio.run(sends(theirs)), name="disks without a server")
+    run = partial(copy_context().run, lambda: asyncio.run(sends(theirs)))
+    thread = Thread(target=run, name="disks without a server")
     thread.start()
     try:
         with ours:
@@ -152,6 +155,7 @@ async def _handled(
     named = {name: disk for name, disk in config.disks.items() if not opens or name in opens}
     async with _opened(config, path, named) as disks:
         for name in opens:
+            disks.by_name[name].tracker.is_restoring = current_restore.get() is not None
             await _open(disks.by_name[name], may_be_missing=request in _ACCEPT_MISSING)
         handlers = disk_requests(disks, is_served=False)
         line = encode({"request": request, **arguments})

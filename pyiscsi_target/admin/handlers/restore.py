@@ -1,8 +1,9 @@
-"""The `restore_disk` request: overwrites one disk with the content that the client sends.
+"""The requests that restore disks from a backup: a `disks.restore.Restore` in several steps.
 
-This works in place, for any kind of disk, and leaves its identity, reservations and snapshots
-alone. The disk is NOT READY meanwhile. A marker in the state directory keeps it that way if the
-restore is interrupted, so hosts never see a mixture of old and new content.
+`begin_restore` withholds the disks, and keeps their locks for as long as its connection is open.
+Each `restore_disk` then overwrites one disk with the content that the client sends. This works in
+place, for any kind of disk, and leaves its identity, reservations and snapshots alone. The restore
+ends with `end_restore`, or when the client disconnects.
 
 A disk that has lost a parent could not be opened again, so the client writes a `new_image` instead.
 """
@@ -10,8 +11,8 @@ A disk that has lost a parent could not be opened again, so the client writes a 
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -21,8 +22,10 @@ from ...backup.restore.in_place import Estimate, Overwriter, Room
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
 from ...disks.fixed_space import FixedSpace
+from ...disks.operation_locks import Scope, current_restore
 from ...disks.reopening import exchangeable_image, require_known_files
 from ...disks.reserves import measure_reserves
+from ...disks.restore import DiskBefore, Restore, Spared
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
@@ -32,17 +35,21 @@ from ...storage.file.locks import Locks, replace_file
 from ...storage.file.new_file import TEMPORARY_PREFIX
 from ...storage.images.snapshots import drop_unfinished, mapped_errors
 from ...storage.space import RESERVE_BYTES, SpacePlan
-from ...storage.unavailable import AbsentStore
 from ...storage.vhdx.journal.file import discard_journal
 from ...util.durability import sync_directory
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.messages import THEN_CONNECTED
-from ..control.requests import DiskRequest, RestoreDiskRequest
+from ..control.requests import (
+    BeginRestoreRequest,
+    DiskRequest,
+    EndRestoreRequest,
+    RestoreDiskRequest,
+)
 from ..control.responses import RestoreDiskResponse
 from ..control.streams import StreamingResponse
-from .snapshots import initiators_of, reserved_by, unknown_disk
+from .snapshots import initiators_of, quiesced, reserved_by, unknown_disk
 
 PIECE = Struct(">QQQQI")
 """Precedes each `Piece` on the control socket: its offset, length, mask and unreadable chunks, and
@@ -54,35 +61,110 @@ _log = logging.getLogger(__name__)
 
 
 class RestoreRequests:
-    """Restores disks. The dispatcher locks each disk until its transfer has ended."""
+    """Restores disks from backups."""
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
+        self._running: dict[str | None, Restore] = {}  # by ID
         self.handlers: dict[str, Handler] = {
+            "can_rescue": self._can_rescue,
+            "begin_restore": self._begin,
             "restore_disk": self._restore,
-            "mark_replaced": self._mark_replaced,
+            "end_restore": self._end,
         }
+
+    def _served(self, names: Sequence[str]) -> list[ServedDisk]:
+        for name in names:
+            if name not in self._disks.by_name:
+                raise unknown_disk(name, self._disks.by_name)
+        return [self._disks.by_name[name] for name in names]
+
+    async def _can_rescue(self, request: DiskRequest) -> Json:
+        """Report whether a disk has lost files that `disk rescue` can put back."""
+        (disk,) = self._served([request.disk])
+        lost = await run_in_thread(disk.find_lost_files)
+        return {"can_rescue": bool(lost) and all(file.other_remedy is None for file in lost)}
+
+    async def _begin(self, request: BeginRestoreRequest) -> Json:
+        """Begin a restore, and report the state of its disks `before` that."""
+        disks = self._served(request.disks)
+
+        def require_unused() -> None:
+            for disk in disks:
+                if reason := _why_not_restorable(disk, request):
+                    raise ControlError(reason)
+
+        restore = Restore(self._disks, request.disks)
+        pause = quiesced(self._disks, request.disks)
+        spared = Spared.RESPONDING if request.force or request.connected else Spared.NONE
+        try:
+            async with restore.begin(
+                pause, require_unused, spared, request.arguments, request.seeds
+            ):
+                restore.withhold()
+        except StorageError as error:
+            await restore.end(is_complete=False)
+            raise ControlError(f"nothing was restored: {error}") from error
+        except BaseException:
+            await restore.end(is_complete=False)
+            raise
+        self._running[current_restore.get()] = restore
+        response = {"before": restore.before}
+        return _OpenRestore(response, partial(self._abandon, request.scope()))
+
+    async def _abandon(self, scope: Scope, *, may_continue: bool) -> None:
+        """End the restore of a closed connection after its last step, unless it has ended."""
+        async with self._disks.locks.hold(scope, "ending an interrupted restore"):
+            if (restore := self._running.pop(current_restore.get(), None)) is not None:
+                restore.has_written |= may_continue
+                await restore.end(is_complete=False)
+
+    async def _end(self, request: EndRestoreRequest) -> Json:
+        """Release the disks of a restore, or take them offline if it is half done."""
+        restore = self._running.pop(current_restore.get(), None)
+        if restore is None:
+            self._served(request.disks)
+            before = {name: DiskBefore(*fields) for name, fields in request.before.items()}
+            restore = Restore(self._disks, request.disks, before)
+            restore.has_written = request.has_sent_data
+        try:
+            await restore.end(is_complete=request.is_complete)
+        except StorageError as error:
+            raise ControlError(str(error)) from error
+        return {}
 
     async def _restore(self, request: RestoreDiskRequest) -> Json:
         """Overwrite a disk, and expand it if necessary. A dry run reports who uses the disk."""
-        if (disk := self._disks.by_name.get(request.disk)) is None:
-            raise unknown_disk(request.disk, self._disks.by_name)
+        (disk,) = self._served([request.disk])
+        only_checks = request.dry_run or request.estimate
+        if not (only_checks or disk.tracker.is_restoring):
+            raise ControlError(f'disk "{disk.name}" was not written: the server has restarted')
         try:
-            if request.new_image is not None and not request.dry_run:
-                return await _replace_image(self._disks, disk, request, request.new_image)
-            return await _begin(self._disks, disk, request, await self._room_for(disk))
+            if request.new_image is not None and not only_checks:
+                return await _replace_image(disk, request.new_image)
+            room = await self._room_for(disk)
+            response = await _examine(disk, request, room)
+            if request.dry_run:
+                return response.report()
+            if request.estimate:
+                return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
+            return await self._overwrite(disk, request.size_bytes, response, room)
         except StorageError as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error
 
-    async def _mark_replaced(self, request: DiskRequest) -> Json:
-        """Make hosts stale before the client puts a restored image at the disk's path."""
-        if request.disk in self._disks.by_name:
-            ping = await self._disks.ping([request.disk])
-            try:
-                await self._disks.mark_replaced(request.disk, ping)
-            except StorageError as error:
-                raise ControlError(f'disk "{request.disk}": {error}') from error
-        return {}
+    async def _overwrite(
+        self, disk: ServedDisk, size_bytes: int, response: RestoreDiskResponse, room: Room | None
+    ) -> Json:
+        if not disk.unit.store.is_ready:
+            await disk.close()
+            await disk.open_or_retry()
+        fixed_space = await disk.fixed_space(room.plan.reserves if room else None)
+        if size_bytes > disk.unit.store.size_bytes:
+            await disk.resize(size_bytes)
+        disk.tracker.invalidate("it was restored from a backup")
+        response.size_bytes = disk.unit.store.size_bytes
+        restore = self._running.get(current_restore.get())
+        return _Overwrite(response, disk, room, fixed_space, restore)
 
     async def _room_for(self, disk: ServedDisk) -> Room | None:
         """Return the space that a restore of the disk may use, or None if it is not a file.
@@ -98,9 +180,10 @@ class RestoreRequests:
         return Room(SpacePlan(disk.path, "the restore", limited), is_allocated)
 
 
-async def _begin(
-    disks: ServedDisks, disk: ServedDisk, request: RestoreDiskRequest, room: Room | None
-) -> Json:
+async def _examine(
+    disk: ServedDisk, request: RestoreDiskRequest, room: Room | None
+) -> RestoreDiskResponse:
+    """Return the state of a disk. Raises ExpectedError if it cannot be restored."""
     lost = await run_in_thread(partial(require_known_files, disk))
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
@@ -116,23 +199,13 @@ async def _begin(
         is_open=disk.unit.store.is_ready,
         has_lost_parent=has_lost_parent or disk.missing_parent is not None,
     )
-    if request.dry_run:
-        if room is not None and disk.unit.store.is_ready:
-            spare_bytes = max(0, await run_in_thread(room.plan.spare_bytes))
-            response.spare_blocks = spare_bytes // Estimate(disk.unit.store, room).unit_bytes
-        return response.report()
-    if request.estimate:
-        return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
-    fixed_space = await disk.fixed_space(room.plan.reserves if room else None)
-    async with _paused_for_restore(disks, disk, request):
-        store = await _take_offline(disk, request.size_bytes)
-    response.size_bytes = store.size_bytes
-    return _Restore(response, disk, store, room, fixed_space)
+    if request.dry_run and room is not None and disk.unit.store.is_ready:
+        spare_bytes = max(0, await run_in_thread(room.plan.spare_bytes))
+        response.spare_blocks = spare_bytes // Estimate(disk.unit.store, room).unit_bytes
+    return response
 
 
-async def _replace_image(
-    disks: ServedDisks, disk: ServedDisk, request: RestoreDiskRequest, name: str
-) -> Json:
+async def _replace_image(disk: ServedDisk, name: str) -> Json:
     """Serve the standalone image with this name instead of the disk's chain."""
     image = await run_in_thread(partial(exchangeable_image, disk, keeps_content=False))
     if image is None or not name.startswith(TEMPORARY_PREFIX) or name != Path(name).name:
@@ -145,31 +218,10 @@ async def _replace_image(
             replace_file(image.with_name(name), image, locks)
             discard_journal(image)
             sync_directory(image.parent)
-        RestoreMarker(disk.backend).clear()
 
-    async with _paused_for_restore(disks, disk, request):
-        try:
-            await disk.exchange(replace)
-        finally:
-            disk.unit.content_replaced()
+    await disk.exchange(replace)
     log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
     return {}
-
-
-@asynccontextmanager
-async def _paused_for_restore(
-    disks: ServedDisks, disk: ServedDisk, request: RestoreDiskRequest
-) -> AsyncIterator[None]:
-    """Pause a disk that may be restored, and make its absent hosts stale."""
-    ping = await disks.ping([disk.name])
-    try:
-        async with disk.unit.tasks.quiesce():
-            if reason := _why_not_restorable(disk, request):
-                raise ControlError(reason)
-            await disks.mark_replaced(disk.name, ping)
-            yield
-    except TimeoutError:
-        raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
 
 
 async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
@@ -185,7 +237,9 @@ async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
         )
 
 
-def _why_not_restorable(disk: ServedDisk, request: RestoreDiskRequest) -> str | None:
+def _why_not_restorable(
+    disk: ServedDisk, request: BeginRestoreRequest | RestoreDiskRequest
+) -> str | None:
     """Return why restoring the disk requires `force` or `connected`, or None if it does not."""
     if request.force:
         return None
@@ -198,42 +252,31 @@ def _why_not_restorable(disk: ServedDisk, request: RestoreDiskRequest) -> str | 
     return f'disk "{disk.name}" is in use by {who}; take it offline there{THEN_CONNECTED}'
 
 
-async def _take_offline(disk: ServedDisk, size_bytes: int) -> BackingStore:
-    """Make a quiesced disk NOT READY, and return its store. Raises StorageError."""
-    was_ready, disk.tracker.is_restoring = disk.unit.store.is_ready, True
-    try:
-        if not was_ready:
-            await disk.stop_opening()
-            await disk.close()
-            await disk.open()
-        if size_bytes > disk.unit.store.size_bytes:
-            await disk.resize(size_bytes)
-        await run_in_thread(RestoreMarker(disk.backend).set)
-    except BaseException as error:
-        disk.tracker.is_restoring = False
-        if not was_ready:
-            await _keep_offline(disk, str(error))
-        raise
-    store = disk.unit.store
-    disk.tracker.invalidate("it was restored from a backup")
-    absent = AbsentStore("is being restored from a backup", store, StorageFault.BUSY)
-    disk.unit.take_store(absent, disk.unit.settings)
-    disk.unit.content_replaced()
-    return store
+class _OpenRestore(StreamingResponse):
+    """Sends nothing, but keeps the connection and its locks until the client closes it."""
 
+    def __init__(self, response: Json, abandon: Callable[..., Awaitable[None]]) -> None:
+        super().__init__(response, self._wait(), lambda reason: self._ended.set())
+        self._ended = asyncio.Event()
+        self._abandon = abandon
 
-async def _keep_offline(disk: ServedDisk, reason: str) -> None:
-    """Close a partly restored disk. Its `RestoreMarker` makes every attempt to open it fail."""
-    disk.mark_not_ready(StorageError(StorageFault.INVALID, f"restoring it failed: {reason}"))
-    await disk.close()
-    disk.start_opening()
+    async def _wait(self) -> AsyncGenerator[Buffer, None]:
+        await self._ended.wait()
+        yield b""
+
+    async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await super().send_data(reader, writer)
+        # If the server is stopping, the client is still running. It may be about to move a new
+        # image into place, so the markers must stay even if nothing has changed yet.
+        has_disconnected = reader.at_eof() or reader.exception() is not None
+        await self._abandon(may_continue=not has_disconnected)
 
 
 class _Transfer(StreamingResponse):
     """Receives the data of a restore, and responds with a line of JSON.
 
     This base class only checks that the data would fit, and the disk stays online. The subclass
-    `_Restore` writes the data.
+    `_Overwrite` writes the data.
     """
 
     def __init__(
@@ -275,52 +318,49 @@ class _Transfer(StreamingResponse):
                 raise StorageError(StorageFault.INVALID, "the command sent an invalid range")
             data = await reader.readexactly(length)
             await self._zero(target, position, offset)
-            self._require_running()
+            self._before_change()
             await target.write(offset, data)
             position = offset + length
 
     async def _zero(self, target: Estimate, start: int, end: int) -> None:
         for offset in range(start, end, _ZEROED_BYTES):
-            self._require_running()
+            self._before_change()
             await target.zero(offset, min(offset + _ZEROED_BYTES, end))
 
-    def _require_running(self) -> None:
+    def _before_change(self) -> None:
+        """Raise StorageError if the transfer must stop before its next piece."""
         if self._stopped is not None:
             raise StorageError(StorageFault.GONE, self._stopped)
 
 
-class _Restore(_Transfer):
-    """Writes the pieces to a disk that is offline, and zeroes the rest."""
+class _Overwrite(_Transfer):
+    """Writes the pieces to a disk that is withheld, and zeroes the rest."""
 
     def __init__(
         self,
         response: RestoreDiskResponse,
         disk: ServedDisk,
-        store: BackingStore,
         room: Room | None,
         fixed_space: FixedSpace,
+        restore: Restore | None,  # None without a server
     ) -> None:
-        super().__init__(response, disk, store, store.size_bytes, room)
+        super().__init__(response, disk, disk.unit.store, disk.unit.store.size_bytes, room)
         self._fixed_space = fixed_space
+        self._restore = restore
+
+    def _before_change(self) -> None:
+        super()._before_change()
+        if self._restore is not None:
+            self._restore.has_written = True
 
     async def _run(self, reader: asyncio.StreamReader) -> None:
         disk, store = self._disk, self._store
         if self._room is not None:
             self._room.plan.advice += ", or if the disk has a snapshot, restore that instead"
-        try:
-            await run_in_thread(partial(_drop_caches, store))
-            await self._receive(reader, Overwriter(disk, store, self._room))
-            await store.flush()
-            await self._fixed_space.allocate(store)
-            await run_in_thread(RestoreMarker(disk.backend).clear)
-        except Exception as error:
-            # After any error, close the partly restored disk, and keep it offline.
-            disk.tracker.is_restoring = False
-            await _keep_offline(disk, _describe(error))
-            raise
-        disk.tracker.is_restoring = False
-        disk.unit.take_store(store, disk.unit.settings)
-        disk.unit.content_replaced()
+        await run_in_thread(partial(_drop_caches, store))
+        await self._receive(reader, Overwriter(disk, store, self._room))
+        await store.flush()
+        await self._fixed_space.allocate(store)
         log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
 
 

@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from secrets import token_hex
 from typing import Protocol, TypeVar
 
 from ...disks.dependents import Dependents
@@ -109,11 +110,11 @@ class SnapshotDisks(Protocol):
         """Run `call`, which may block but does not change the disk's data. Raises ExpectedError."""
 
     def paused(
-        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+        self, images: Mapping[str, Path], change: SnapshotChange, request: SnapshotRequest
     ) -> AbstractAsyncContextManager[Children]:
         """Pause the disks, so that their images stay consistent during the block.
 
-        Raises ExpectedError.
+        For a restore, this also begins and ends a `disks.restore.Restore`. Raises ExpectedError.
         """
 
     async def exchange(
@@ -207,8 +208,9 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
     name = request.snapshot
     changed = _changed_disks()
     errors: dict[str, StorageError] = {}
-    async with disks.paused(images, TAKE, name) as children:
-        labels = {disk: _new_label(disks, disk, request) for disk in images}
+    async with disks.paused(images, TAKE, request) as children:
+        set_id = token_hex(8)
+        labels = {disk: _new_label(disks, disk, request, set_id) for disk in images}
 
         async def take_one(disk: str) -> None:
             if errors:
@@ -244,12 +246,12 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
             raise DiskError(disk, f"{error}{_already_changed(not_undone)}") from error
 
 
-def _new_label(disks: SnapshotDisks, disk: str, request: SnapshotRequest) -> Label:
+def _new_label(disks: SnapshotDisks, disk: str, request: SnapshotRequest, set_id: str) -> Label:
     """Return the label for a snapshot of a paused disk."""
     record = None
     if (unit := disks.unit(disk)) is not None:
         record = encode_record(without_validator(unit.reservations, disks.validator_ports))
-    return Label(request.description, request.job, reservations=record)
+    return Label(request.description, request.job, reservations=record, set_id=set_id)
 
 
 async def _undo_take(
@@ -291,9 +293,8 @@ async def _restore(
         if in_use := _why_in_use(disks, images, request):
             reasons.insert(0, without_override(in_use[0]))
         raise ControlError("; also, ".join(reasons)).of_kind(ErrorKind.INVALID)
-    _require_unused(disks, images, request)
-    async with disks.paused(images, RESTORE, name) as children:
-        _require_unused(disks, images, request)  # an initiator may have logged in meanwhile
+    require_unused(disks, images, request)
+    async with disks.paused(images, RESTORE, request) as children:
         await _revert(disks, images, children, reservations, request)
 
     response = _restore_response(images, reservations, name)
@@ -375,9 +376,10 @@ def _why_in_use(
     return disks.why_in_use(images)
 
 
-def _require_unused(
+def require_unused(
     disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest
 ) -> None:
+    """Raise ControlError if a restore needs `force` because its disks are in use."""
     if reasons := _why_in_use(disks, images, request):
         raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
 

@@ -8,7 +8,7 @@ and `live_deletion` has the steps of a deletion.
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -22,7 +22,7 @@ from ...disks.in_parallel import for_each
 from ...disks.ping import Ping
 from ...disks.reopening import exchangeable_image
 from ...disks.reserves import measure_reserves
-from ...disks.restore_marker import RestoreMarker, has_marker
+from ...disks.restore import Restore, Spared
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
@@ -37,7 +37,7 @@ from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
 from ...storage.images.orphans import parents_of
 from ...storage.images.prepared_child import PreparedChild
-from ...storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
+from ...storage.images.snapshot_changes import RESTORE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, in_thread
 from ...storage.images.snapshots import supports_differencing
 from ...storage.kept_layers import KeptLayers
@@ -57,7 +57,7 @@ from ..control.requests import (
 )
 from .live_deletion import LiveDeletion
 from .pause import QUIESCE_S, Pause, is_busy_since
-from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
+from .snapshot_request import CHANGES, Children, change_labels, change_snapshots, require_unused
 
 T = TypeVar("T")
 
@@ -86,8 +86,7 @@ def snapshot_requests(disks: ServedDisks, *, is_served: bool) -> dict[str, Handl
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
         async with disks.changing_together(() if request.dry_run else request.disks):
-            resumes_hosts = change is RESTORE and request.with_reservations
-            images = _ServedImages(disks, is_served=is_served, resumes_hosts=resumes_hosts)
+            images = _ServedImages(disks, is_served=is_served)
             response = await change_snapshots(images, change, request)
         if not request.dry_run:
             names = ", ".join(response.disks)
@@ -151,10 +150,7 @@ def _silence_advice(disks: ServedDisks, names: Sequence[str]) -> str | None:
 class _ServedImages:
     """Implements `SnapshotDisks` for the served disks, for the duration of one request."""
 
-    def __init__(self, disks: ServedDisks, *, is_served: bool, resumes_hosts: bool = False) -> None:
-        """With `resumes_hosts`, the hosts will return to the checkpoints of a restored snapshot."""
-        self._resumes_hosts = resumes_hosts
-        self._ping: Ping | None = None  # only for a restore that makes hosts stale
+    def __init__(self, disks: ServedDisks, *, is_served: bool) -> None:
         self.is_served = is_served
         self.validator_ports = disks.validator_ports
         self._disks = disks
@@ -177,10 +173,6 @@ class _ServedImages:
         # A restore replaces the content, so it also repairs a disk that cannot be opened.
         if change is not RESTORE and served.why_not_ready:
             raise DiskError(disk, served.why_not_ready)
-        # Between two disks of a restore, a snapshot would save them at two points in time.
-        is_marked = partial(has_marker, served.backend.records.store.directory, disk)
-        if change is TAKE and await self.read(disk, is_marked):
-            raise DiskError(disk, "is being restored from a backup")
         return image
 
     def dependents(self) -> Dependents:
@@ -209,7 +201,8 @@ class _ServedImages:
 
     def why_in_use(self, disks: Collection[str]) -> list[str]:
         reasons = []
-        if used := [disk for disk in disks if self.users(disk)]:
+        # No host can be using a disk that is not ready. Its hosts become stale instead.
+        if used := [disk for disk in disks if self.users(disk) and self.unit(disk).store.is_ready]:
             reasons.append(self._describe_use(used))
         for disk in disks:
             if disk not in used and self._disks.by_name[disk].tracker.is_being_copied:
@@ -249,12 +242,11 @@ class _ServedImages:
 
     @asynccontextmanager
     async def paused(
-        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+        self, images: Mapping[str, Path], change: SnapshotChange, request: SnapshotRequest
     ) -> AsyncIterator[Children]:
-        units = self._disks.units
+        units, name = self._disks.units, request.snapshot
         flushed = [disk for disk in images if change is not RESTORE or units[disk].store.is_ready]
-        if change is RESTORE and not self._resumes_hosts:
-            self._ping = await self._disks.ping(images)
+        pause = quiesced(self._disks, [*images], flushed)
         async with AsyncExitStack() as stack:
             await _flush_early(self._disks, flushed)
             children = await stack.enter_async_context(self._prepared(images, change, name))
@@ -263,14 +255,36 @@ class _ServedImages:
                     served, snapshot = self._disks.by_name[disk], snapshot_path(image, name)
                     await self.read(disk, partial(_require_intact, served, snapshot))
                 await stack.enter_async_context(self._keeping_space(images))
-            await stack.enter_async_context(quiesced(self._disks, [*images], flushed))
-            try:
-                yield children
-            finally:
-                # Tell the logical units only now that their content was replaced, so that they also
-                # fail every write that was queued during the pause.
-                for disk in self._replaced:
-                    units[disk].content_replaced()
+                pause = self._restoring(images, request, pause)
+            await stack.enter_async_context(pause)
+            yield children
+
+    @asynccontextmanager
+    async def _restoring(
+        self,
+        images: Mapping[str, Path],
+        request: SnapshotRequest,
+        pause: AbstractAsyncContextManager[None],
+    ) -> AsyncIterator[None]:
+        """Run a whole `Restore` within one pause. The block reverts the disks."""
+        restore = Restore(self._disks, [*images])
+        check = partial(require_unused, self, images, request)
+        try:
+            async with restore.begin(pause, check, _spared_by(request), _repetition_of(request)):
+                is_complete = False
+                try:
+                    yield
+                    is_complete = True
+                except asyncio.CancelledError:
+                    restore.has_written = True  # a thread may still be replacing an image
+                    raise
+                finally:
+                    await restore.end(is_complete=is_complete)
+        except StorageError as error:
+            what = "the restore is incomplete" if self._replaced else "nothing was restored"
+            raise ControlError(f"{what}: {error}") from error
+        finally:
+            await restore.end(is_complete=False)
 
     @asynccontextmanager
     async def _keeping_space(self, images: Mapping[str, Path]) -> AsyncIterator[None]:
@@ -334,15 +348,9 @@ class _ServedImages:
             step(locks)
             if not keeps_content:
                 self._replaced.append(disk)
-                RestoreMarker(served.backend).remove()  # any partly restored content is gone
 
         before_bytes = self.size_bytes(disk)
-        if self._ping is not None:
-            await self._disks.mark_replaced(disk, self._ping)
         await served.exchange(run, keeps_content=keeps_content)
-        if self._resumes_hosts:
-            served.unit.stale_hosts.clear_all()
-            await self._disks.hosts.try_to_save()
         # Save a changed size now. Otherwise, after a crash, a disk that has shrunk could be
         # rejected as truncated.
         if self.size_bytes(disk) != before_bytes:
@@ -357,6 +365,24 @@ class _ServedImages:
     def _live(self, disk: str, deletion: Deletion, progress: Progress) -> LiveDeletion:
         pause = partial(quiesced, self._disks, [disk])
         return LiveDeletion(deletion, self._disks.by_name[disk], pause, progress)
+
+
+def _spared_by(request: SnapshotRequest) -> Spared:
+    if request.with_reservations:
+        return Spared.ALL
+    return Spared.RESPONDING if request.force else Spared.NONE
+
+
+def _repetition_of(request: SnapshotRequest) -> Json | None:
+    """Return the arguments that repeat a restore, or None if it cannot be left half done."""
+    if len(request.disks) == 1:
+        return None
+    options = {"snapshot", "alone", "with_reservations"}
+    # Repeating `force` would spare hosts that have been started since. With the reservations, all
+    # hosts are spared anyway, and a snapshot that has no record of them needs the option.
+    if request.with_reservations:
+        options.add("force")
+    return request.model_dump(include=options, exclude_defaults=True) | {"disk": request.disks}
 
 
 def _require_intact(disk: ServedDisk, snapshot: Path) -> None:

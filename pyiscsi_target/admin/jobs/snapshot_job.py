@@ -19,7 +19,6 @@ from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...config.tables.backup_jobs import SnapshotJobConfig
 from ...disks.dependents import Dependents
-from ...disks.restore_marker import is_being_restored
 from ...storage.base import StorageError
 from ...storage.images.snapshots import Snapshot, list_snapshots, own_files, supports_differencing
 from ...storage.schemes import image_path
@@ -37,7 +36,6 @@ from .process import RunResult
 # take quadratic time, because every request reads all images to look for orphans. A single request
 # would keep every disk locked until the last merge has ended.
 _DELETION_GROUPS = 8
-_RESTORE_POLL_S = 0.2
 
 
 async def run_snapshot_job(
@@ -103,9 +101,10 @@ def _run(
     if job.target is not None and job.target not in config.targets:
         result.errors.append(f"its target {job.target} is not in the config")
     disks = config.disks_of_job(job)
-    while any(is_being_restored(config.server.state_dir, disk) for disk in disks):
-        require_running()
-        stopped.wait(_RESTORE_POLL_S)
+    # Wait for busy disks with a dry run, so that a job that is cancelled meanwhile takes no
+    # snapshot, and the name has the time of the snapshot.
+    with suppress(ExpectedError):
+        request("snapshot", [*disks], _new_name(name, []), dry_run=True)
     new = _new_name(name, all_snapshots())
     if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')

@@ -15,7 +15,8 @@ from ...config.model import Config, DiskConfig, ServerConfig
 from ...config.own_addresses import has_address
 from ...config.tables.fields import Trait, keys_with
 from ...config.values import Endpoint
-from ...disks.identity.document import DOCUMENT
+from ...disks import host_record
+from ...disks.identity.document import DOCUMENT, records_in, seeds_in
 from ...disks.identity.records import DiskRecord
 from ...state.state_file import decode, encode
 from ...storage.formats import ImageFormat
@@ -76,6 +77,8 @@ def write_config(
             identities.read_bytes(), str(backup.path / STATE / identities.name)
         ).document
         write_private(identities, encode(1, with_new_images(document, records)))
+        hosts = host_record.recovery_document(seeds_in(records_in(document)).values())
+        write_private(new / STATE / f"{host_record.DOCUMENT}.json", encode(1, hosts))
 
 
 def _adapt_config(

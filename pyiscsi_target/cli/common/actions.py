@@ -1,6 +1,5 @@
 """Generates commands from the actions in `admin.actions`, and runs them."""
 
-import logging
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -29,13 +28,13 @@ from ...admin.actions.configs import find_disk
 from ...admin.actions.context import ActionContext, Outcome
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.image_files import ImageFiles
-from ...admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_with_snapshot
+from ...admin.actions.disks.snapshot_selection import disks_to_snapshot, snapshot_sets
 from ...admin.actions.inventory import current_status, list_targets
 from ...admin.actions.result_lines import Advice
 from ...admin.actions.snapshots.revert import RevertToSnapshot
 from ...admin.actions.snapshots.take import TakeSnapshot
 from ...admin.control import ControlError, Json
-from ...admin.control.config_detection import configs_with
+from ...admin.control.requests import describe_disks
 from ...admin.control.validation import describe_error
 from ...config.load import ConfigError, load_config
 from ...config.values import MAX_SECRET_FILE_BYTES
@@ -47,6 +46,7 @@ from .backup_guard import protect_config, protect_images
 from .config_file import (
     config_argument,
     config_for_disks,
+    config_serving,
     disk_config_argument,
     find_config,
     image_config_argument,
@@ -108,6 +108,9 @@ def command_of(action: type[Action]) -> click.Command:
             raise click.UsageError(_ask_for_disks(given, config or find_config(), dry_run=dry_run))
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
+        # Only the config knows a disk's group, its hosts and its reservations.
+        if config is None and action in (TakeSnapshot, RevertToSnapshot):
+            config = config_serving(disks)
         if (config := config or config_for_disks(disks)) is not None:
             add_result(config=config)
             context = ActionContext(
@@ -124,8 +127,6 @@ def command_of(action: type[Action]) -> click.Command:
                 names=disks,
                 find_dependents=dependents,
             )
-            if action is TakeSnapshot:
-                _warn_of_unrecorded_reservations(disks)
         try:
             run_action(wanted, context)
         except ExpectedError:
@@ -172,16 +173,6 @@ def _has_extra_arguments(config: Path | None) -> bool:
     return is_argument and config is not None and config.is_dir()
 
 
-def _warn_of_unrecorded_reservations(images: Sequence[str]) -> None:
-    """Warn if a snapshot of image files bypasses a config that serves them."""
-    for config, _ in configs_with([Path(image) for image in images]):
-        inform(
-            logging.WARNING,
-            "The snapshot will not record the reservations, because it is taken of image files. To"
-            f" record them, specify the disks by name, or add --config {config}",
-        )
-
-
 def _hint_at_swapped_arguments(snapshot: str, disks: Sequence[str], file: Path | None) -> None:
     """Add a hint to a command's error if its first argument is a disk, and its last one is not."""
     names: Collection[str] = ()
@@ -203,15 +194,21 @@ def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bo
     if config is None:
         return _MISSING_DISKS
     try:
-        disks = disks_with_snapshot(given["snapshot"], load_config(config), config)
+        sets = snapshot_sets(given["snapshot"], load_config(config), config)
     except ConfigError:
         return _MISSING_DISKS
-    if not disks:
+    if not sets:
         return f'{_MISSING_DISKS} No disk has a snapshot "{given["snapshot"]}".'
-    command = make(RevertToSnapshot, {**given, "disks": disks}).command_line(config)
-    if dry_run:
-        command += " --dry-run"
-    return f"{_MISSING_DISKS} To restore every disk that has this snapshot, run: {command}"
+    commands = []
+    for disks in sets:
+        command = make(RevertToSnapshot, {**given, "disks": disks}).command_line(config)
+        commands.append(f"{command} --dry-run" if dry_run else command)
+    if len(commands) == 1:
+        return f"{_MISSING_DISKS} To restore every disk that has this snapshot, run: {commands[0]}"
+    lines = [f"{_MISSING_DISKS} Several snapshots have this name, and were created separately."]
+    for disks, command in zip(sets, commands, strict=True):
+        lines.append(f"To restore {describe_disks(disks)}, run: {command}")
+    return "\n".join(lines)
 
 
 def _completer(action: type[Action], field: str) -> completion.Completer | None:

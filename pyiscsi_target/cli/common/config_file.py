@@ -25,6 +25,7 @@ import click
 from ...admin.actions.configs import listed
 from ...admin.control.config_detection import (
     CONFIG_SUFFIXES,
+    configs_in,
     configs_with,
     is_config,
     server_configs,
@@ -188,6 +189,21 @@ def config_for_disks(disks: Sequence[str]) -> Path | None:
         # The argument names a missing image file, whose snapshots can still be listed.
         return None
     return default_config()
+
+
+def config_serving(words: Sequence[str]) -> Path | None:
+    """Return and report the config that has any of these image files as a disk, if one is found.
+
+    It must be a default config, or be in an image's directory or the directory above that.
+    """
+    images = [Path(word).absolute() for word in words if is_file(word)]
+    if not images:
+        return None
+    directories = [directory for image in images for directory in image.parents[:2]]
+    nearby = [path for directory in dict.fromkeys(directories) for path in configs_in(directory)]
+    for config, _ in configs_with(images, among=[*_candidates(), *nearby]):
+        return _report(config)
+    return None
 
 
 def _default_disks() -> Collection[str]:

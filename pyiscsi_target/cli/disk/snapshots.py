@@ -157,6 +157,7 @@ def _describe_all(image: Path, neighbors: Neighbors) -> list[Json]:
 def _describe(snapshot: Snapshot, size_bytes: int | None, parents: Parents) -> Json:
     return {
         "name": snapshot.name,
+        "set_id": snapshot.label.set_id or None,
         "path": str(snapshot.path),
         "taken": iso_time(snapshot.taken_s),
         "taken_s": snapshot.taken_s,

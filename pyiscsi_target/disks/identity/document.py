@@ -77,7 +77,7 @@ class Detachment(_Stored):
 
 
 class RestoreRecord(_Stored):
-    """A disk's last restore in place. See `restore_marker`."""
+    """A disk's last restore. See `restore_marker`."""
 
     id: str | None = None
     marker: str | None = None  # the marker file's host and path; None once the restore completes

@@ -137,6 +137,13 @@ class DiskRecords:
             if not is_opening and disk not in self.changing:
                 self._save_deferred([disk])
 
+    def change_now(self, changes: Records) -> None:
+        """Update the entries of several disks in one save. Blocking. Raises StateError."""
+        with self._lock:
+            for disk, change in changes.items():
+                self._changes[disk] = self._changes.get(disk, change) | change
+            self._save_deferred(changes)
+
     @property
     def names(self) -> SimilarNames:
         """An index of existing file names, cached during `together`."""

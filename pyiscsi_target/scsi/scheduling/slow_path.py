@@ -7,6 +7,7 @@ class Reason(Enum):
     """Why a command of the logical unit may have to wait or fail, whichever nexus sends it."""
 
     NOT_READY = auto()  # the medium is ejected or unavailable
+    WITHHELD = auto()  # a restore is writing to the medium
     FAULT = auto()  # fault injection
     RATE_LIMIT = auto()
     QUIESCE = auto()

@@ -97,6 +97,9 @@ class Label(NamedTuple):
     # When the snapshot was taken. Earlier releases used only the file's modification time, which
     # copying the file loses.
     taken_s: float = 0
+    # The same for the snapshots of all disks that were taken together. Rescued snapshots and those
+    # of earlier releases have none.
+    set_id: str = ""
 
     @property
     def taken_by(self) -> str | None:
@@ -132,7 +135,10 @@ def read_label(snapshot: Path) -> Label:
         if not 0 <= taken_s < _LATEST_S:
             taken_s = 0
         reservations = found.get("reservations")
-        return Label(description, job, exempt_from, switches_s, reservations, taken_s)
+        set_id = found.get("set_id")
+        if not isinstance(set_id, str):
+            set_id = ""
+        return Label(description, job, exempt_from, switches_s, reservations, taken_s, set_id)
     return Label()
 
 

@@ -39,7 +39,6 @@ class Disks(_Files):
         self.steps = []
         self.errors = {}  # by the number of the step
         self.reasons = []  # why they are in use
-        self.reasons_in_pause = []
         self.units = {}
         self.children = {}
         self.calls = {}  # the keywords of the last call of each function, by its name
@@ -67,8 +66,7 @@ class Disks(_Files):
         return self.reasons
 
     @asynccontextmanager
-    async def paused(self, images, change, name):
-        self.reasons = self.reasons_in_pause
+    async def paused(self, images, change, request):
         yield self.children
 
     async def exchange(self, disk, step, *, keeps_content):
@@ -115,9 +113,8 @@ async def test_restore_stops_at_the_first_error(disks):
     assert disks.steps == [("a", False), ("b", False)]
 
 
-@pytest.mark.parametrize("when", ["reasons", "reasons_in_pause"])
-async def test_restore_needs_force_if_a_disk_is_in_use_before_or_in_the_pause(disks, when):
-    setattr(disks, when, ["in use"])
+async def test_restore_needs_force_if_a_disk_is_in_use(disks):
+    disks.reasons = ["in use"]
     assert await error_of(disks, RESTORE) == "in use"
     assert not disks.steps
     await change(disks, RESTORE, force=True)

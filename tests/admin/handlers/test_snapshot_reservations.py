@@ -214,7 +214,7 @@ async def test_missing_record_changes_nothing_unless_forced(tmp_path, label):
 
 async def test_list_of_snapshots_shows_which_have_a_readable_record(tmp_path):
     cluster = Cluster(tmp_path)
-    (tmp_path / "data.img").write_bytes(bytes(512))
+    (tmp_path / "data.img").write_bytes(bytes(4 << 20))
     await succeeds("disk", "snapshot", "start", tmp_path / "data.img")
     for record, is_readable in ((None, False), (RECORD, True), (RECORD | {"type": 2}, False)):
         cluster.change_label(reservations=record)

@@ -86,7 +86,7 @@ def test_a_lost_file_with_snapshots_is_not_taken_for_a_disk_of_the_same_name(tmp
     write_config(tmp_path, data={"path": "data.img"})
     for file in ("data.img", "data"):
         Path(file).write_bytes(b"a" * MIB)
-        assert done(f"snapshot monday {file}")["config"] is None
+        assert (done(f"snapshot monday {file}")["config"] is None) == (file == "data")
     Path("data").unlink()
     Path("data.img").write_bytes(b"b" * MIB)
     assert "data@monday" in [Path(one["path"]).name for one in done("snapshots data")["data"]]

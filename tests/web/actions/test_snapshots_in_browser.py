@@ -67,6 +67,26 @@ async def test_snapshots_are_described_scheduled_and_deleted(tmp_path, browser):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(300)
+async def test_snapshots_that_were_taken_separately_have_separate_rows(tmp_path, browser):
+    disks = {disk: {"path": f"{disk}.vhdx", "size": 8 * MIB} for disk in ("data", "logs", "old")}
+    lab = Lab(tmp_path, disks, server={"web": "127.0.0.1:0"})
+    with lab.serving() as server:
+        for disk in disks:
+            await succeeds("disk", "snapshot", "good", disk, "--config", lab.config)
+        label_file(lab.directory / "old@good.vhdx").unlink()
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await go_to(page, "Disks")
+            rows = row_of(page, "good")
+            await expect(rows).to_have_count(2)
+            for disk in ("data", "logs"):
+                await expect(rows.filter(has_text=disk).filter(has_text="old")).to_have_count(1)
+            await press(rows.filter(has_text="data"), "Restore 2 disks")
+            await expect(page.get_by_text("were not created together")).to_be_visible()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
 async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field(tmp_path, browser):
     def labels():
         found = (list_snapshots(lab.directory / f"{disk}.vhdx")[0] for disk in "ab")

@@ -152,7 +152,7 @@ class _Files:
 
     @asynccontextmanager
     async def paused(
-        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+        self, images: Mapping[str, Path], change: SnapshotChange, request: SnapshotRequest
     ) -> AsyncIterator[Children]:
         if change is TAKE:
             for image in images.values():

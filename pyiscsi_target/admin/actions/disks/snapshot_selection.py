@@ -141,6 +141,21 @@ def disks_with_snapshot(name: str, config: Config, file: Path) -> list[str]:
     return disks
 
 
+def snapshot_sets(name: str, config: Config, file: Path) -> list[list[str]]:
+    """Return the disks that have a snapshot with this name, in sets that were taken together.
+
+    A snapshot without an ID conflicts with no other, so its disk is in every set.
+    """
+    files = _image_files(config, file)
+    set_ids = {}
+    for disk in disks_with_snapshot(name, config, file):
+        set_ids[disk] = read_label(snapshot_path(files[disk], name)).set_id
+    distinct = [set_id for set_id in dict.fromkeys(set_ids.values()) if set_id]
+    if not distinct:
+        return [[*set_ids]] if set_ids else []
+    return [[disk for disk in set_ids if set_ids[disk] in (set_id, "")] for set_id in distinct]
+
+
 def disks_with_scheduled_snapshot(name: str, config: Config, file: Path) -> list[str]:
     """Return the disks that have a snapshot with this name that a job has taken."""
     files = _image_files(config, file)

@@ -1,6 +1,8 @@
 """Refuses a restore that would leave the disks of a target at two points in time."""
 
+import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated
 
 from pydantic import Field
@@ -10,6 +12,7 @@ from ....backup.destination import Backup
 from ....config.editing.create import fresh_name
 from ....config.model import Config
 from ....disks.identity.document import IdentityRecord, load_records
+from ....disks.restore_marker import has_marker, restore_again
 from ....state.store import StateReader
 from ....storage.images.snapshots import list_snapshots
 from ....util.errors import ExpectedError, Undecided
@@ -24,7 +27,11 @@ from ..context import ActionContext
 from .snapshot_selection import images_supporting_snapshots
 
 Alone = Annotated[
-    bool, Field(description="Restore only these disks, although their target has other ones.")
+    bool,
+    Field(
+        description="Restore only these disks, although their target has other ones, or their"
+        " snapshots were not created together."
+    ),
 ]
 
 
@@ -46,13 +53,14 @@ def split_refusal(
     """Return the error for a restore of `disks` that leaves out the `others` of their group.
 
     `obstacle` is the sentence that says why the whole group cannot be restored, if it cannot. The
-    error then offers the newest backup that has the whole group.
+    error then offers the newest backup that has the whole group. `others` is empty if the only
+    obstacle is that the snapshots of `disks` were not taken together.
     """
-    named, left_out = describe_disks(disks), describe_disks(others)
-    lines = [
-        f"Nothing was restored, because {left_out} of the same target would not match {named},"
-        " which breaks a database that spans them."
-    ]
+    named = describe_disks(disks)
+    split = f"{named} would not match each other"
+    if others:
+        split = f"{describe_disks(others)} of the same target would not match {named}"
+    lines = [f"Nothing was restored, because {split}, which breaks a database that spans them."]
     remedies = []
 
     def offer(purpose: str, remedy: Remedy) -> None:
@@ -81,7 +89,7 @@ def split_refusal(
                 lines.append("To save that data first, back it up to another destination.")
         offer("To restore the disks together", whole)
     alone = repeated(action, context, "Restore alone", alone=True)
-    offer(f"To restore only {named}", alone)
+    offer(f"To restore only {named}" if others else "To restore the snapshots anyway", alone)
     error = Undecided(*lines)
     for remedy in remedies:
         error.with_remedy(remedy)
@@ -118,6 +126,17 @@ def _restore_from(
     if context.dry_run and not context.from_web_ui:
         arguments["dry_run"] = True
     return Remedy("Restore the backup", "restore-disk", arguments, str(context.file))
+
+
+def warn_if_incomplete(context: ActionContext, config: Config, disks: Sequence[str]) -> None:
+    """After a restore of `disks` has failed, report those that it keeps offline, and the remedy."""
+    state_dir = config.server.state_dir
+    if not (offline := [disk for disk in disks if has_marker(state_dir, disk)]):
+        return
+    remedy = replace(restore_again(state_dir, offline[0]), config=str(context.file))
+    advice = context.wording(cli=f"run: {remedy}", web="follow the alert.")
+    text = f"The restore is incomplete, and keeps {describe_disks(offline)} offline."
+    context.inform(logging.WARNING, f"{text} To repeat it, {advice}")
 
 
 def _survivors(context: ActionContext, config: Config, disks: Sequence[str]) -> list[str]:

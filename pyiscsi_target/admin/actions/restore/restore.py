@@ -33,7 +33,7 @@ from .recovery_plan import damaged_option
 from .restore_existing import check_existing, plan_existing, preview_existing
 from .restore_new_disk import restore_copy, restore_deleted
 from .restore_sources import Source, Sources, folder_named
-from .restore_writing import RestoredDisk, marked, write
+from .restore_writing import RestoredDisk, write_all
 
 
 class RestoreDisk(Action):
@@ -44,12 +44,12 @@ class RestoreDisk(Action):
     error has the command for an intact backup. The writable disks that an initiator sees on one
     target must be restored together, unless you use --alone.
 
-    Copies are found by the disk's WWN, so it may have been renamed. The server may be running: a
-    disk is not ready while it is restored, and its hosts then receive a unit attention. It keeps
-    its serial number, WWN, reservations, image format and snapshots. If its image or a parent is
-    missing, a standalone image is written. If the state directory was lost too, the disk also gets
-    back the serial number and WWN of the backup. A warning reports another destination that has a
-    newer copy, or that is absent and may have one.
+    Copies are found by the disk's WWN, so it may have been renamed. The server may be running: no
+    disk is ready until all are restored, and their hosts then receive a unit attention. A disk
+    keeps its serial number, WWN, reservations, image format and snapshots. If its image or a parent
+    is missing, a standalone image is written. If the state directory was lost too, the disk also
+    gets back the serial number and WWN of the backup. A warning reports another destination that
+    has a newer copy, or that is absent and may have one.
 
     If DISK has been deleted, it is added again with its format, settings, serial number and WWN,
     but without reservations. It is mapped to its old target if that still exists.
@@ -219,11 +219,7 @@ class RestoreDisk(Action):
 
         again = self.model_dump(include={"alone", "damaged"}, exclude_defaults=True)
         again = {"folder": str(backup.path), "disk": [source.name for source in chosen], **again}
-        with marked(context, plans, again):
-            outcomes = [write(plan) for plan in plans]
-            # Add deleted disks last, because no marker can keep them offline.
-            outcomes += add_deleted()
-        return _combined(outcomes)
+        return _combined(write_all(plans, again, add_deleted))
 
     def _choose_backup(self, context: ActionContext, sources: Sources) -> Backup:
         """Return the newest backup that has any of the disks. Raises ExpectedError if it is unfit.

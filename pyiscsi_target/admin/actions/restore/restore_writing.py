@@ -9,11 +9,10 @@ temporary files. All functions block, and raise ExpectedError.
 import asyncio
 import logging
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, aclosing, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from functools import partial
 from pathlib import Path
 from secrets import token_hex
 
@@ -25,18 +24,15 @@ from ....backup.restore.saved_config import SavedConfig
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....disks.identity.detached import announce_new_image
-from ....disks.restore_marker import delete_marker, has_marker, note_written, running_command
-from ....state.store import StateError
 from ....storage.file.new_file import TEMPORARY_PREFIX
 from ....storage.schemes import image_path
 from ....util.errors import ExpectedError
 from ....util.files import discard
 from ....util.permissions import make_directories_for
 from ....util.progress import Progress
-from ....util.remedy import Remedy
 from ...control import ControlError, Incoming, Json, answer_in, ask
 from ...control.applied_config import running_config
-from ...control.requests import describe_disks
+from ...control.requests import BeginRestoreRequest
 from ...control.responses import RestoreDiskResponse
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
@@ -45,6 +41,7 @@ from ..context import ActionContext, Outcome
 from ..disks.resize import sizes_in_config
 from .identity_match import Adoption, IdentityMatch
 from .recovery import recreate_state_dir, warn_of_space_limits
+from .running_restore import RunningRestore, running_restore
 from .standalone_image import remove_parent, require_unchanged, standalone_image
 
 
@@ -128,6 +125,12 @@ class RestorePlan:
     def copy(self) -> Image:
         return self.content.image
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of the disk while it is written, which is never smaller than it was."""
+        configured_bytes = self.disk.config.disks[self.disk.name].size_bytes or 0
+        return max(self.copy.entry.size_bytes, self.before.size_bytes, configured_bytes)
+
     def outcome(self) -> Outcome:
         """Return the errors and the facts, which the preview and the result share."""
         backup, size_bytes = self.copy.backup.path, self.copy.entry.size_bytes
@@ -136,88 +139,68 @@ class RestorePlan:
         return Outcome(errors=errors, result=facts)
 
 
-@contextmanager
-def marked(context: ActionContext, plans: Sequence[RestorePlan], again: Json) -> Iterator[None]:
-    """Mark the disks during the block, so that all stay offline if only some are restored.
-
-    `again` has the arguments that repeat the restore. See `disks.restore_marker`.
-    """
-    config = context.load()
-    state_dir = config.server.state_dir
-    disks = [plan.disk.name for plan in plans]
-    if len(again["disk"]) == 1 and plans and plans[0].way is not Way.OVERWRITE:
-        # A single new image appears atomically, so only an earlier restore's marker matters.
-        disks = [disk for disk in disks if has_marker(state_dir, disk)]
-    if not disks:
-        yield
-        return
-    # Ignore an unusable state directory, because no server could start with it either.
-    with suppress(StateError):
-        recreate_state_dir(config, context.file)
-    ask_about_disks = partial(context.ask, config, disks=disks)
-    try:
-        with running_command(state_dir) as command:
-            ask_about_disks("begin_restore", command=command, arguments=again)
-            yield
-            ask_about_disks("end_restore", is_complete=True)
-    except (ExpectedError, KeyboardInterrupt):
-        with suppress(ExpectedError):
-            ask_about_disks("end_restore", is_complete=False)
-        if offline := [disk for disk in disks if has_marker(state_dir, disk)]:
-            remedy = Remedy("Restore again", "restore-disk", again, str(context.file))
-            advice = context.wording(cli=f"run: {remedy}", web="follow the alert.")
-            text = f"The restore is incomplete, and keeps {describe_disks(offline)} offline."
-            context.inform(logging.WARNING, f"{text} To repeat it, {advice}")
-        raise
+def write_all(
+    plans: Sequence[RestorePlan], again: Json, add_deleted: Callable[[], list[Outcome]]
+) -> list[Outcome]:
+    """Carry out the plans as one restore. `again` has the arguments that repeat it."""
+    if not plans:
+        return add_deleted()
+    first = plans[0].disk
+    request = BeginRestoreRequest(
+        disks=[plan.disk.name for plan in plans],
+        force=first.force,
+        connected=first.connected,
+        seeds={plan.disk.name: plan.copy.seed for plan in plans if plan.copy.seed},
+        arguments=again,
+    )
+    with running_restore(first.context, request) as restore:
+        outcomes = [write(plan, restore) for plan in plans]
+        outcomes += add_deleted()  # last, because no marker can keep them offline
+        restore.complete()
+        # Shrink the disks last, so a crash can leave only zeroes at their ends.
+        for plan in plans:
+            if plan.size_bytes > plan.copy.entry.size_bytes:
+                _shrink(plan.disk, plan.copy.entry.size_bytes)
+    return outcomes
 
 
-def write(plan: RestorePlan) -> Outcome:
-    """Carry out a restore plan.
-
-    A disk that is larger than its copy is shrunk last, so a crash can leave zeroes at its end.
-    """
+def write(plan: RestorePlan, restore: RunningRestore) -> Outcome:
+    """Write one disk of a restore."""
     # Load the config again, because the restore of another disk may have changed it.
     disk = replace(plan.disk, config=plan.disk.context.load())
-    copy_bytes = plan.copy.entry.size_bytes
-    configured_bytes = disk.config.disks[disk.name].size_bytes or 0
-    size_bytes = max(copy_bytes, plan.before.size_bytes, configured_bytes)
     match plan.way:
         case Way.OVERWRITE:
-            _overwrite(disk, plan, size_bytes)
+            _overwrite(disk, plan, restore)
         case Way.RECREATE:
-            _recreate(disk, plan, size_bytes)
+            _recreate(disk, plan, restore)
         case Way.REPLACE:
-            _replace(disk, plan, size_bytes)
-    if size_bytes > copy_bytes:
-        _shrink(disk, copy_bytes)
+            _replace(disk, plan, restore)
     line = f'Restored disk "{disk.name}" from {plan.copy.backup.path}.'
     return replace(plan.outcome(), lines=(line,))
 
 
-def _overwrite(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
+def _overwrite(disk: RestoredDisk, plan: RestorePlan, restore: RunningRestore) -> None:
     with disk.context.progress("restoring") as progress, ExitStack() as stack:
-        # After step 1, the config has the new size, but the disk has its old data and expands only
-        # at the server's next start. The data is sent after this block, so that a failed transfer
-        # does not revert the size.
-        with disk.expanding(size_bytes):
-            # This is the last chance to cancel while the disk is unchanged.
-            progress(0, plan.copy.data_bytes)
-            # After step 2, a durable marker keeps the disk offline, even across a restart.
+        progress(0, plan.copy.data_bytes)  # lets the user cancel before the disks are withheld
+        # After step 1, durable markers keep the disks offline, even across a restart.
+        restore.begin()
+        # After step 2, the config and the disk have the new size. The data is sent after this
+        # block, so that a failed transfer does not revert the size.
+        with disk.expanding(plan.size_bytes):
             _, incoming = stack.enter_context(disk.transfer(plan.copy))
         try:
-            # After step 3, the server has flushed the data, and only then removed the restore's
-            # marker. The disk is online with the new data and its old identity.
-            send_copy(incoming, plan.content, progress)
+            # After step 3, the disk has the new data, flushed, and its old identity.
+            send_copy(incoming, plan.content, progress, restore.note_data)
         except ExpectedError as error:
-            message = f'disk "{disk.name}" stays offline until it is restored again: {error}'
-            raise ControlError(message) from error
+            raise ControlError(f'disk "{disk.name}" was not restored: {error}') from error
     # After step 4, the disk has the copy's identity as well as its data.
     if plan.adoption is not None:
         _adopt_identity(disk, plan)
 
 
-def _recreate(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
+def _recreate(disk: RestoredDisk, plan: RestorePlan, restore: RunningRestore) -> None:
     context, config, file = disk.context, disk.config, disk.file
+    size_bytes = plan.size_bytes
     state_dir = config.server.state_dir
     make_directories_for(file.parent, state_dir)
     # After step 1, the data is in a temporary file, and the disk's image is still missing.
@@ -225,23 +208,18 @@ def _recreate(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
         ExitStack() as expanded,
         standalone_image(context, config, disk.name, plan.content, file, size_bytes),
     ):
-        # After step 2, the identity, the config and the stale hosts are ready for the missing
-        # image. They come first because the server may open the image as soon as it appears.
+        # After step 2, durable markers keep the disks offline, and the identity and the config are
+        # ready for the missing image.
+        restore.begin()
         if plan.adoption is not None:
             _adopt_identity(disk, plan)
         remove_parent(context, config, disk.name, plan.copy)
         expanded.enter_context(disk.expanding(size_bytes))
-        context.ask(config, "mark_replaced", disk=disk.name)
-        is_in_group = note_written(state_dir, disk.name)
-        # After step 3, which is the end of this block, the image exists, complete and durable. The
-        # marker of an earlier, interrupted overwrite would still keep the disk offline.
+        # After step 3, which is the end of this block, the image exists, complete and durable.
     # Tell the server that we created this image. Otherwise, it would count as an attached one.
     announce_new_image(file, state_dir)
-    # After step 4, no marker keeps the disk offline, so the server's next start serves the image.
-    if not is_in_group:
-        delete_marker(state_dir, disk.name)
     warn_of_space_limits(context, config, [disk.name])
-    # After step 5, a running server serves the image too. It must reopen the disk if it had the
+    # After step 4, a running server has the image open. It must reopen the disk if it had the
     # deleted file open, or expected a differencing image or another path.
     was_child = config.disks[disk.name].differencing_of is not None
     is_open = plan.before.is_open
@@ -252,23 +230,23 @@ def _recreate(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
             ask(state_dir, "resize", disk=disk.name, size_bytes=size_bytes)
 
 
-def _replace(disk: RestoredDisk, plan: RestorePlan, size_bytes: int) -> None:
+def _replace(disk: RestoredDisk, plan: RestorePlan, restore: RunningRestore) -> None:
     context, config = disk.context, disk.config
+    size_bytes = plan.size_bytes
     new_file = disk.file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
     try:
         # After step 1, the data is in a temporary file, and the disk is unchanged.
         with standalone_image(context, config, disk.name, plan.content, new_file, size_bytes):
-            if harmful := disk.examine(plan.copy, file_is_missing=True).harmful:
-                raise ControlError(harmful)  # an initiator has connected meanwhile
-            # After step 2, a disk that was never served has the copy's identity, but still cannot
-            # be opened.
+            # After step 2, durable markers keep the disks offline, and a disk that was never served
+            # has the copy's identity.
+            restore.begin()
             if plan.adoption is Adoption.NEVER_SERVED:
                 _adopt_identity(disk, plan)
             # After step 3, the config names no parent, which is valid for both the old and the new
             # image. The old image is still in place.
             remove_parent(context, config, disk.name, plan.copy)
         # Step 4 writes the new size to the config. The server then replaces the image atomically
-        # and durably, and removes any restore marker. The disk is then online with the new data.
+        # and durably.
         with disk.expanding(size_bytes):
             request = disk.request(plan.copy, new_image=new_file.name)
             context.ask(config, "restore_disk", opens=[disk.name], **request)
@@ -323,22 +301,31 @@ def _shrink(disk: RestoredDisk, size_bytes: int) -> None:
         context.inform(logging.WARNING, text)
 
 
-def send_copy(incoming: Incoming, chosen: Content, progress: Progress) -> None:
+def send_copy(
+    incoming: Incoming,
+    chosen: Content,
+    progress: Progress,
+    before_sending: Callable[[], None] = lambda: None,
+) -> None:
     """Send a copy's data to the server after a `restore_disk` request. Raises ExpectedError."""
     content = Content(chosen.image)
+
+    def send(data: bytes) -> None:
+        before_sending()
+        incoming.send(data)
 
     async def send_pieces() -> None:
         async with aclosing(content.pieces(progress)) as pieces:
             async for piece in pieces:
                 assert piece.data is not None
                 header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
-                incoming.send(header + piece.data)
+                send(header + piece.data)
 
     # If sending fails, the server has aborted the restore, and its response below says why.
     with suppress(OSError):
         asyncio.run(send_pieces())
         require_unchanged(chosen, content)
-        incoming.send(PIECE.pack(0, 0, 0, 0, 0))
+        send(PIECE.pack(0, 0, 0, 0, 0))
     try:
         answer_in(incoming.line())
     except OSError as error:

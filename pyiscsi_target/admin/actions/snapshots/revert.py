@@ -1,7 +1,7 @@
 """`disk restore`: reverts disks to a snapshot."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -16,7 +16,7 @@ from ....storage.images.snapshots import (
     existing_snapshot,
     snapshot_size,
 )
-from ....util.errors import ErrorKind
+from ....util.errors import ErrorKind, ExpectedError
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
 from ...control.responses import SnapshotReservations, SnapshotResponse
@@ -26,10 +26,10 @@ from ..context import ActionContext, Outcome, change
 from ..disks.image_files import ImageFiles
 from ..disks.silent_sessions import find_silent_sessions, wait_for_silent_sessions
 from ..disks.snapshot_selection import (
-    disks_with_snapshot,
     images_with_snapshots,
+    snapshot_sets,
 )
-from ..disks.together import Alone, split_refusal
+from ..disks.together import Alone, split_refusal, warn_if_incomplete
 from .action import SnapshotAction
 
 _CHECKPOINTS_SWITCH = "The nodes will resume from checkpoints, so restore the reservations too"
@@ -43,8 +43,8 @@ class RevertToSnapshot(SnapshotAction):
     responds, as after they were turned off, the command waits up to 60 seconds for their sessions
     to time out.
 
-    The writable disks that an initiator sees on one target must be restored together, unless you
-    use --alone.
+    The writable disks that an initiator sees on one target must be restored together, from
+    snapshots that one command has created, unless you use --alone.
     """
 
     command = "disk restore"
@@ -71,16 +71,29 @@ class RevertToSnapshot(SnapshotAction):
     alone: Alone = False
 
     def check(self, context: ActionContext, config: Config, images: Mapping[str, Path]) -> None:
-        others = companions(disk_groups(config), images)
-        if self.alone or not others:
+        groups = disk_groups(config)
+        others = companions(groups, images)
+        if self.alone or len(images) + len(others) == 1:
             return
         for image in images.values():
             existing_snapshot(image, self.snapshot)  # otherwise, no command would work
-        having = disks_with_snapshot(self.snapshot, config, context.file)
-        obstacle = None
-        if lacking := [disk for disk in others if disk not in having]:
-            obstacle = f'There is no snapshot "{self.snapshot}" of {describe_disks(lacking)}.'
-        raise split_refusal(self, context, [*images], others, obstacle)
+        affected = [group for group in groups if not group.isdisjoint([*images, *others])]
+        sets = snapshot_sets(self.snapshot, config, context.file)
+        obstacle = self._why_not_together(affected, sets)
+        if others or obstacle:
+            raise split_refusal(self, context, [*images], others, obstacle)
+
+    def _why_not_together(
+        self, groups: Sequence[set[str]], sets: Sequence[Sequence[str]]
+    ) -> str | None:
+        """Return why the snapshot cannot bring each whole group to one point in time, or None."""
+        if lacking := sorted(set().union(*groups).difference(*sets)):
+            return f'There is no snapshot "{self.snapshot}" of {describe_disks(lacking)}.'
+        for group in groups:
+            if not any(group.issubset(disks) for disks in sets):
+                disks = describe_disks(sorted(group))
+                return f'The snapshots "{self.snapshot}" of {disks} were not created together.'
+        return None
 
     def run_after_silent_sessions(
         self, context: ActionContext, announce: Callable[[str], None]
@@ -140,16 +153,17 @@ class RevertToSnapshot(SnapshotAction):
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
     ) -> SnapshotResponse:
-        options["with_reservations"] = self.with_reservations
+        options |= self.model_dump(include={"with_reservations", "alone"})
+        if options.get("dry_run") or isinstance(context, ImageFiles):
+            return super()._ask(context, config, disks, **options)
         try:
             return super()._ask(context, config, disks, **options)
-        except ControlError as error:
-            if options.get("dry_run") or not isinstance(error.__cause__, ConnectionError):
+        except (ExpectedError, KeyboardInterrupt) as error:
+            warn_if_incomplete(context, config, disks)
+            if not isinstance(error.__cause__, ConnectionError):
                 raise
-            raise ControlError(
-                f"{error}, so only some disks may have been restored; repeat the restore before you"
-                " start the nodes"
-            ) from error
+            advice = "repeat the restore before you start the nodes"
+            raise ControlError(f"{error}, so the result is unknown; {advice}") from error
 
     def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
         reports = response.reservations  # empty for image files

@@ -7,6 +7,7 @@ from functools import partial
 
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
+from ....disks.restore_marker import RESTORE_AGAIN
 from ....server.running_config import RunningConfig
 from ....storage.base import THREADS_PER_STORE
 from ....storage.schemes import is_in_ceph
@@ -59,15 +60,17 @@ class DiskAlerts:
 
     def _readiness(self, disk: ServedDisk) -> Iterator[Alert]:
         name = disk.name
-        if disk.why_not_ready is not None:
+        if disk.why_not_ready is not None and not disk.tracker.is_restoring:
             comes_online = "It will come online as soon as it can be opened."
             remedy = f"{comes_online} If you change the config, reload it:"
             action: Remedy | None = self._remedy("Reload the config", "reload")
             others = disk.remedies
-            if others and others[0].action == "restore-disk":  # a restore was interrupted
+            cause = _without_file_name(disk.why_not_ready, disk)
+            if others and others[0].label == RESTORE_AGAIN:
                 remedy = "It stays offline until it is restored. Repeat the restore:"
                 action = replace(others[0], config=self._config_file)
                 others = ()
+                cause = RESTORE_AGAIN  # the command is the same for all disks of the restore
             elif disk.config.cdrom:
                 remedy = f"{comes_online} To use another ISO file:"
                 action = self._remedy("Change disc", "change-disc", disk=name, image=None)
@@ -85,7 +88,7 @@ class DiskAlerts:
                 others=others,
                 disk=name,
                 harm=disk.why_not_ready,
-                cause=_without_file_name(disk.why_not_ready, disk),
+                cause=cause,
             )
         if disk.hangs:
             yield Alert(

@@ -32,7 +32,7 @@ export function diskSnapshots(disk, disks) {
   const buttons = (snapshot) => {
     const { name } = snapshot;
     const about = { disk: disk.name, snapshot: name };
-    const all = sets.get(name).disks;
+    const all = sets.find((set) => set.name === name && set.disks.includes(disk.name)).disks;
     return [
       actionButton("restore", about, { label: "Restore", title: `Restore disk "${disk.name}" from snapshot "${name}"` }),
       all.length > 1 && restoreAll(name, all),
@@ -92,8 +92,8 @@ export function allSnapshots(disks, jobs, targets) {
   return [
     images.length > 0 && panel("Snapshots",
       [actionButton("snapshot", { disk: images }, { label: "Snapshot all disks", title }), actionsFor({ kind: "snapshots", ...choices, jobs, every_hours: 24 })],
-      table("snapshots", [NAME, members, TAKEN, SIZE, actionsColumn(buttons)], newestFirst([...snapshotSets(disks).values()]),
-        { empty: "No snapshots.", pageRows: 10 })),
+      table("snapshots", [NAME, members, TAKEN, SIZE, actionsColumn(buttons)], newestFirst(snapshotSets(disks)),
+        { key: (set) => `${set.name} ${set.disks}`, empty: "No snapshots.", pageRows: 10 })),
     jobs.length > 0 && panel("Snapshot jobs", null, table("snapshot jobs", [...JOB_COLUMNS, actionsColumn((job) => jobButtons({ ...job, ...choices }))], jobs)),
   ];
 }
@@ -115,18 +115,28 @@ function restoreAll(snapshot, disks) {
   return actionButton("restore", { disk: disks, snapshot }, { label: disks.length > 1 ? `Restore ${disks.length} disks` : "Restore", title });
 }
 
-// Group the snapshots of all disks by name.
+// Group the snapshots of all disks into those that were taken together. A snapshot without a set ID
+// conflicts with no other, so it belongs to every set of its name.
 function snapshotSets(disks) {
-  const members = Map.groupBy([...disks.values()].flatMap((disk) => disk.snapshots.map((one) => ({ ...one, disk: disk.name }))), (one) => one.name);
-  return new Map([...members].map(([name, all]) => [name, {
-    name,
-    taken: all[0].taken,
-    description: all[0].description,
-    job: all[0].job,
-    exempt: all.some((one) => one.exempt),
-    mixed: ["description", "exempt"].filter((key) => all.some((one) => one[key] !== all[0][key])),
-    complete: all.every((one) => one.complete),
-    disks: all.map((one) => one.disk),
-    file_bytes: sum(all, (one) => one.file_bytes),
-  }]));
+  const snapshots = [...disks.values()].flatMap((disk) => disk.snapshots.map((snapshot) => ({ ...snapshot, disk: disk.name })));
+  return [...Map.groupBy(snapshots, ({ name }) => name).values()].flatMap((namesakes) => {
+    const ids = new Set(namesakes.map(({ set_id: id }) => id).filter(Boolean));
+    if (!ids.size) return [describeSet(namesakes)];
+    return [...ids].map((id) => describeSet(namesakes.filter((snapshot) => !snapshot.set_id || snapshot.set_id === id)));
+  });
+}
+
+function describeSet(members) {
+  const first = members.find((member) => member.set_id) ?? members[0];
+  return {
+    name: first.name,
+    taken: first.taken,
+    description: first.description,
+    job: first.job,
+    exempt: members.some((member) => member.exempt),
+    mixed: ["description", "exempt"].filter((key) => members.some((member) => member[key] !== first[key])),
+    complete: members.every((member) => member.complete),
+    disks: members.map((member) => member.disk),
+    file_bytes: sum(members, (member) => member.file_bytes),
+  };
 }

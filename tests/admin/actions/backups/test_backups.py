@@ -2,20 +2,18 @@
 
 import asyncio
 import shutil
-import socket
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.actions.restore import restore_writing
-from pyiscsi_target.admin.control import ask, asking
-from pyiscsi_target.admin.handlers.offline import ask_for_data
+from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.handlers.restore import PIECE
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import cdbs
 from pyiscsi_target.config.editing.edit import edit_config
-from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import restore_marker
-from pyiscsi_target.util.errors import ExpectedError
 from tests.support.storage.backups import SIZE, Lab, flip_bit, read_image, run
 from tests.support.storage.images import MIB
 
@@ -116,10 +114,7 @@ def test_hosts_never_see_a_partly_restored_disk(lab):
         return asyncio.run(test())
 
     with lab.serving():
-        with asking(lab.state_dir, "restore_disk", disk="a", size_bytes=SIZE) as (_, incoming):
-            assert not is_ready()
-            incoming._connection.shutdown(socket.SHUT_WR)
-            assert b"interrupted" in incoming.line()
+        interrupt_restore(lab)
         assert not is_ready()
     with lab.serving():
         assert not is_ready()
@@ -161,10 +156,13 @@ def test_disks_that_swapped_names_get_their_own_content(lab):
 
 
 def interrupt_restore(lab):
-    request = {"opens": ["a"], "disk": "a", "size_bytes": SIZE}
-    with ask_for_data(load_config(lab.config), lab.config, "restore_disk", **request) as (_, data):
-        data.close_output()
-        assert b"error" in data.line()
+    def interrupt(incoming, content, progress, before_sending):
+        before_sending()
+        incoming.send(PIECE.pack(0, 512, 0, 0, 512) + bytes(512))
+        raise KeyboardInterrupt
+
+    with patch.object(restore_writing, "send_copy", interrupt):
+        return restore(lab, status=1)
 
 
 def can_be_opened(lab, disk="a"):
@@ -249,22 +247,14 @@ def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab, monkeypatch):
-    def fail(*_):
-        raise ExpectedError("the drive was unplugged")
-
+def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab):
     shutil.rmtree(lab.state_dir)
-    monkeypatch.setattr(restore_writing, "send_copy", fail)
-    restore(lab, status=1)
+    interrupt_restore(lab)
     assert not can_be_opened(lab)
 
 
-def test_ctrl_c_during_the_transfer_warns_that_the_disk_stays_offline(lab, monkeypatch):
-    def press_ctrl_c(*_):
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(restore_writing, "send_copy", press_ctrl_c)
-    assert "offline" in restore(lab, status=1)
+def test_ctrl_c_during_the_transfer_warns_that_the_disk_stays_offline(lab):
+    assert "offline" in interrupt_restore(lab)
     assert not can_be_opened(lab)
 
 

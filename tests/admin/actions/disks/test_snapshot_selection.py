@@ -1,5 +1,6 @@
 """Snapshots of all disks, and the warnings about commands that leave some out."""
 
+import json
 import shlex
 
 import pytest
@@ -98,6 +99,7 @@ def test_api_needs_at_least_one_disk():
             TakeSnapshot.model_validate({"snapshot": "start", **disks})
 
 
-async def test_snapshot_of_a_configs_image_file_warns_that_it_records_no_reservations(config):
-    result = await succeeds("disk", "snapshot", "start", "data.img")
-    assert "--config config.toml" in result.stderr
+async def test_snapshot_of_a_configs_image_file_records_the_reservations(config):
+    await succeeds("disk", "snapshot", "start", "data.img")
+    result = await succeeds("disk", "snapshots", "data", "--json")
+    assert json.loads(result.stdout)["data"][0]["has_reservations"]

@@ -14,12 +14,10 @@ import pytest
 from pyiscsi_target.admin.actions.backups.backup import BackUp
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.restore import restore as restore_action
-from pyiscsi_target.admin.control import ControlError, ask
-from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
+from pyiscsi_target.admin.actions.restore import restore_writing
 from pyiscsi_target.backup.restore import salvage
 from pyiscsi_target.config.disk_groups import companions, disk_groups
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -29,10 +27,10 @@ SIZE = 1 << 16
 DISKS = "data", "logs"
 KILLED_BETWEEN_DISKS = """
 import os, signal
-from pyiscsi_target.admin.actions.restore import restore
+from pyiscsi_target.admin.actions.restore import restore_writing
 from pyiscsi_target.cli import main
-write = restore.write
-restore.write = lambda plan: (write(plan), os.kill(os.getpid(), signal.SIGKILL))
+write = restore_writing.write
+restore_writing.write = lambda *step: (write(*step), os.kill(os.getpid(), signal.SIGKILL))
 main()
 """
 
@@ -95,19 +93,19 @@ def commands_in(output):
 
 
 def ready_disks(live):
-    return [disk for disk in DISKS if live.app._units[disk].store.is_ready]
+    return [disk for disk in DISKS if live.app._units[disk].why_not_ready() is None]
 
 
 def fail_after_first_disk(monkeypatch, then):
-    write = restore_action.write
+    write = restore_writing.write
 
-    def write_and_continue(plan):
-        outcome = write(plan)
+    def write_and_continue(plan, restore):
+        outcome = write(plan, restore)
         if plan.disk.name == "data":
             then()
         return outcome
 
-    monkeypatch.setattr(restore_action, "write", write_and_continue)
+    monkeypatch.setattr(restore_writing, "write", write_and_continue)
 
 
 def press_ctrl_c(*_):
@@ -191,6 +189,72 @@ def test_deleted_disk_has_the_group_of_its_backup(lab, is_renamed):
     assert lab.days() == ["monday", "monday"]
 
 
+@pytest.mark.parametrize("where", ["beside the config", "elsewhere"])
+def test_file_that_the_config_serves_is_treated_as_its_disk(tmp_path, monkeypatch, where):
+    lab = Database(tmp_path)
+    monkeypatch.chdir(lab.directory if where == "beside the config" else tmp_path)
+    run("disk", "snapshot", "monday", *map(lab.image, DISKS))
+    lab.live_through("tuesday")
+    _, together, _ = commands_in(run("disk", "restore", "monday", lab.image("data"), status=2))
+    assert lab.days() == ["tuesday", "tuesday"]
+    run(*together)
+    assert lab.days() == ["monday", "monday"]
+
+
+# Snapshots that were taken together
+
+
+@pytest.fixture
+def apart(tmp_path):
+    """A database whose disks got the snapshot "good" on different days."""
+    lab = Database(tmp_path)
+    lab.run("disk", "snapshot", "good", "data")
+    lab.live_through("tuesday")
+    lab.run("disk", "snapshot", "good", "logs")
+    lab.live_through("wednesday")
+    return lab
+
+
+@pytest.mark.parametrize("disks", [["data"], DISKS])
+def test_snapshots_that_were_taken_separately_need_alone(apart, disks):
+    (alone,) = commands_in(apart.run("disk", "restore", "good", *disks, status=2))
+    assert "--alone" in alone
+    assert apart.days() == ["wednesday", "wednesday"]
+    run(*alone)
+    assert apart.days() == ["monday", "tuesday" if disks == DISKS else "wednesday"]
+
+
+def test_snapshots_that_were_taken_separately_are_listed_separately(apart):
+    commands = commands_in(apart.run("disk", "restore", "good", status=2))
+    assert [[disk for disk in DISKS if disk in words] for words in commands] == [["data"], ["logs"]]
+    apart.run("disk", "snapshot", "both", *DISKS)
+    apart.run("disk", "change-snapshot", "both", "data", "--description", "changed")
+    listed = json.loads(apart.run("disk", "snapshots", "--json"))
+    data, logs = ({item["name"]: item["set_id"] for item in listed[disk]} for disk in DISKS)
+    assert data["both"] == logs["both"]
+    assert len({data["both"], data["good"], logs["good"]} - {None}) == 3
+
+
+@pytest.mark.parametrize(
+    "label", [None, '{"description": "of an earlier release"}', '{"set_id": 7}']
+)
+def test_snapshot_without_an_id_conflicts_with_nothing(apart, label):
+    file = apart.directory / ".logs@good.img.json"
+    file.unlink()
+    if label is not None:
+        file.write_text(label)
+    (together,) = commands_in(apart.run("disk", "restore", "good", status=2))
+    run(*together)
+    assert apart.days() == ["monday", "tuesday"]
+
+
+def test_snapshots_of_different_targets_need_not_be_taken_together(apart):
+    targets = {f"{TARGET}-{disk}": {"luns": {"0": disk}} for disk in DISKS}
+    config_of(apart.directory, disks=apart.setup.disks, targets=targets)
+    apart.run("disk", "restore", "good", *DISKS)
+    assert apart.days() == ["monday", "tuesday"]
+
+
 # One backup for all disks
 
 
@@ -262,7 +326,7 @@ async def test_disks_stay_offline_after_an_interruption_until_the_alert_is_follo
             with monkeypatch.context() as patch:
                 fail_after_first_disk(patch, press_ctrl_c)
                 assert commands_in(await asyncio.to_thread(run, *words, status=1))
-        await live.until(lambda: not ready_disks(live))
+        await live.until(lambda: len(live.app.disks_not_ready()) == len(DISKS))
         assert lab.days() == ["monday", "tuesday"]
         alerts = [alert.report() for alert in live.app.alerts.find() if alert.disk in DISKS]
         assert [alert["disk"] for alert in alerts] == [*DISKS]
@@ -285,7 +349,7 @@ def test_retention_keeps_the_backup_of_an_interrupted_restore(lab, monkeypatch):
 
 
 async def test_interruption_before_the_first_write_leaves_the_disks_online(lab, monkeypatch):
-    monkeypatch.setattr(restore_action, "write", press_ctrl_c)
+    monkeypatch.setattr(restore_writing, "write", press_ctrl_c)
     async with lab.running() as live:
         await asyncio.to_thread(lab.restore, *DISKS, status=1)
         assert ready_disks(live) == [*DISKS]
@@ -293,7 +357,7 @@ async def test_interruption_before_the_first_write_leaves_the_disks_online(lab, 
 
 
 @pytest.mark.slow
-async def test_backups_and_snapshots_wait_for_the_last_disk(lab, monkeypatch):
+async def test_backups_wait_for_the_last_disk(lab, monkeypatch):
     is_between, may_continue, is_waiting = Event(), Event(), Event()
     fail_after_first_disk(monkeypatch, lambda: (is_between.set(), may_continue.wait()))
     monkeypatch.setattr("pyiscsi_target.admin.actions.context.NOTICE_DELAY_S", -1)
@@ -309,23 +373,11 @@ async def test_backups_and_snapshots_wait_for_the_last_disk(lab, monkeypatch):
             is_waiting.clear()
             backup = in_thread(BackUp(folder=str(lab.destination), keep=1))
             await live.until(is_waiting.is_set)
-            with pytest.raises(ControlError, match="being restored"):
-                await asyncio.to_thread(
-                    ask, lab.state_dir, "snapshot", snapshot="x", disks=["data"]
-                )
-            job = asyncio.create_task(run_job(lab))
         finally:
             may_continue.set()
         await asyncio.gather(restore, backup)
-        assert "being restored" not in str((await job).errors)
     contents = (await asyncio.to_thread(lab.restored)).values()
     assert {bytes(content.split()[1]) for content in contents} == {b"monday"}
-
-
-async def run_job(lab):
-    jobs = {"often": SnapshotJobConfig(disks=DISKS)}
-    config = load_config(lab.config).model_copy(update={"snapshot_jobs": jobs})
-    return await run_snapshot_job("often", config, lab.config, lambda report: None)
 
 
 # The web UI
