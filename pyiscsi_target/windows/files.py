@@ -321,6 +321,19 @@ def local_file_system(fd: int) -> str:
     return ""
 
 
+def local_file_system_of(directory: Path) -> str:
+    """Like `local_file_system`, for a directory."""
+    try:
+        handle = _open(directory, 0, _FILE_SHARE_ALL, _OPEN_EXISTING, _FILE_FLAG_BACKUP_SEMANTICS)
+        fd = _descriptor(handle)
+    except OSError:
+        return ""
+    try:
+        return local_file_system(fd)
+    finally:
+        os.close(fd)
+
+
 def file_system_at(path: Path) -> str:
     """Return the name of the file system that has a path, or "" if it is unknown."""
     name = ctypes.create_unicode_buffer(wintypes.MAX_PATH + 1)

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.client import Session
 from tests.backup.test_space import length_of, reported_bytes, write_pages
 from tests.support.storage.backups import content, images_in
@@ -60,6 +61,7 @@ def test_incremental_backups_are_merged_and_restored(windows, run, tmp_path):
     assert (tmp_path / "data.img").read_bytes() == expected
     chain = sorted(tmp_path.glob("chain/2*/config.disks/data.vhdx"), reverse=True)
     assert len(chain) == 2
+    assert Backup.load(chain[0].parents[1]).manifest.writer.state  # NTFS has lasting marks
     assert read_disk(*chain).content == expected
     assert "0 B written" in run("backup", config, at("chain"), "--keep", "1")  # without a server
     run("backups", "verify", at("chain"))

@@ -337,6 +337,7 @@ def _windows() -> ModuleType:
         "change_time": lambda fd: os.fstat(fd).st_ctime_ns,
         "has_acls": lambda fd: True,
         "local_file_system": lambda fd: "NTFS",
+        "local_file_system_of": lambda directory: "NTFS",
         "attributes_of": lambda fd: 0,
         "set_end_of_file": os.ftruncate,
         "path_of": lambda fd: os.readlink(f"/proc/self/fd/{fd}"),
