@@ -1,12 +1,13 @@
 """The directories of images and state: where they are, and whether they can be created."""
 
 import os
+import sys
 import tempfile
 from pathlib import Path
 
 from ..linux.mount_table import why_unmounted
 from .base import StorageError, StorageFault
-from .file.file_mark import file_mark
+from .file.file_mark import file_mark, without_creation_time
 from .file.file_system import keeps_inode_numbers
 from .file.new_file import TEMPORARY_PREFIX
 
@@ -46,4 +47,8 @@ def lasting_mark(directory: Path) -> str | None:
     """
     if not keeps_inode_numbers(nearest_existing(directory)):
         return None
-    return file_mark(directory) or ""
+    mark = file_mark(directory) or ""
+    # Programs can change a creation time on Windows, and an NTFS file ID counts its reuses.
+    if mark and sys.platform == "win32":
+        return without_creation_time(mark)
+    return mark

@@ -28,6 +28,12 @@ def file_mark(path: Path) -> str | None:
     return f"{status.st_ino}-{birth or _birth_ns(path) or 0}"
 
 
+def without_creation_time(mark: str) -> str:
+    """Return a mark as it would be if the creation time were not available."""
+    inode, _, _ = mark.partition("-")
+    return f"{inode}-0"
+
+
 def is_same_mark(first: str | None, second: str | None) -> bool:
     """Compare two marks, even if only one has a creation time.
 
@@ -35,10 +41,9 @@ def is_same_mark(first: str | None, second: str | None) -> bool:
     """
     if first is None or second is None:
         return first == second
-    first_inode, _, first_birth = first.partition("-")
-    second_inode, _, second_birth = second.partition("-")
-    lacks_birth = "0" in (first_birth, second_birth)
-    return first_inode == second_inode and (lacks_birth or first_birth == second_birth)
+    return first in (second, without_creation_time(second)) or second == without_creation_time(
+        first
+    )
 
 
 def creation_time_s(path: Path) -> float | None:
