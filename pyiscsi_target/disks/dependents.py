@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from threading import Lock, Thread
 from typing import Any, NamedTuple, TypeVar
@@ -29,7 +29,7 @@ from ..state.store import StateError
 from ..storage.base import StorageError, StorageFault
 from ..storage.blocks.chain import MAX_DEPTH
 from ..storage.formats import ImageFormat, format_of
-from ..storage.images.orphans import FileId, identity, images_in, listed, parent_of
+from ..storage.images.orphans import FileId, identity, images_in, listed, parent_of, unlocked
 from ..util.shell import join
 from .identity.known_images import KnownImage, configured_images, former_images, records_of
 
@@ -167,14 +167,11 @@ class Dependents:
         """Return the disks of the configs that have an image file whose drive does not hang."""
         return {disk.name for disk in self._index().examined if not disk.is_detached}
 
-    def absent_disk(self, name: str) -> KnownImage | None:
-        """Return the detached disk `name` if its image is absent, and is recorded as a child."""
+    def absent_child(self, name: str) -> Path | None:
+        """Return the absent file for which the detached disk `name` keeps a parent, if any."""
         disks = [disk for disk in self._known() if disk.is_detached and disk.name == name]
-        for links in self._survey(disks).by_parent.values():
-            for link in links:
-                if link.is_absent and link.disk is not None and link.child == link.disk.path:
-                    return link.disk
-        return None
+        links = chain.from_iterable(self._survey(disks).by_parent.values())
+        return next((link.child for link in links if link.is_absent), None)
 
     # Collecting the links
 
@@ -297,12 +294,14 @@ class Dependents:
         if not disk.parents or disk.was_deleted():
             return links
         last = links[-1].parent if links else disk.path
-        if os.path.exists(disk.path) and not _is_cut_off(last, disk.image_format):
+        if not _is_cut_off(last, disk.image_format):
             return links
         recorded = []
         for link in _recorded_links(disk):
-            is_readable = link.child != disk.path and not _is_cut_off(link.child, disk.image_format)
-            recorded += self._chain(link.child, disk.image_format, disk) if is_readable else [link]
+            if _is_readable(link.child):
+                recorded += self._chain(link.child, disk.image_format, disk)
+            else:
+                recorded.append(link)
         return recorded + links
 
     def _chain(
@@ -347,9 +346,18 @@ def _is_cut_off(image: Path, image_format: ImageFormat) -> bool:
     return False
 
 
+def _is_readable(image: Path) -> bool:
+    try:
+        with unlocked(image) as file:
+            file.read_blocking(0, 1)
+    except (OSError, StorageError):
+        return False
+    return True
+
+
 def _recorded_links(disk: KnownImage) -> list[Link]:
-    chain = (disk.path, *disk.parents)
-    return [Link(child, parent, disk, is_absent=True) for child, parent in pairwise(chain)]
+    files = (disk.path, *disk.parents)
+    return [Link(child, parent, disk, is_absent=True) for child, parent in pairwise(files)]
 
 
 def _run_unless_stalled(

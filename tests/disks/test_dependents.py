@@ -245,6 +245,16 @@ async def test_parent_behind_an_unplugged_image_in_the_middle_of_a_chain_is_kept
         await succeeds("disk", "resize", golden, "2MiB")
 
 
+async def test_detached_child_whose_parent_was_deleted_by_hand_can_be_deleted(site):
+    golden = new_image(site.image.with_stem("golden"))
+    async with site.serving():
+        await site.succeeds("disk", "attach", site.child, "--create", "--parent", golden)
+        await site.succeeds("disk", "detach", "child")
+    golden.unlink()
+    await site.succeeds("disk", "delete-image", "child", "--confirm", "child")
+    assert not site.child.exists()
+
+
 async def test_detached_child_is_found_after_the_lab_has_moved(site, tmp_path):
     site.child = site.directory / "child.vhd"
     golden = new_image(site.image.with_stem("golden"))

@@ -441,7 +441,7 @@ async def test_snapshot_with_an_intact_chain_is_restored_and_the_rest_can_be_del
         for name in ("three", "four"):
             await chain.succeeds(f"disk snapshot {name} data")
         chain.two.unlink()
-        await chain.succeeds("disk restore one data")
+        await chain.succeeds("disk restore one data --force")
         assert await chain.alerts() == []
         for name in ("four", "three", "one"):
             await chain.succeeds(f"disk delete-snapshot {name} data")

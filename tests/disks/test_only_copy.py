@@ -64,6 +64,7 @@ async def test_moved_image_stays_open_until_the_printed_rescue_has_run(tmp_path,
         facts = await result_of(chain.config, *closing.split())
         assert facts["error_kind"] == "in_use"
         refusal = await chain.fails(closing)
+        assert "\\n" not in refusal
         assert not stops
         for _ in range(2):
             await chain.paste(rescue_in(refusal))
@@ -84,11 +85,10 @@ async def test_disk_that_was_removed_from_the_file_is_not_closed(tmp_path):
     assert (tmp_path / "a.img").read_bytes().startswith(DATA)
 
 
-@pytest.mark.slow
 async def test_deleted_parent_is_an_only_copy(tmp_path, stops):
     async with filled(tmp_path) as chain:
-        chain.one.unlink()
-        for closing in ("stop", "disk detach data"):
+        chain.two.unlink()
+        for closing in ("stop", "disk detach data", "disk restore one data"):
             assert "disk rescue" in await chain.fails(closing)
         done("create", tmp_path / "new.vhdx", "--size", "4MiB")
         chain.edit(path="new.vhdx")

@@ -167,7 +167,7 @@ def test_parent_of_a_served_disk_cannot_be_modified(serve, tmp_path):
     serve(Setup({"child": {"path": child}}))
     done = run_like_windows("disk", "resize", base, "128MiB")
     assert done.returncode == 1
-    assert "base.vhdx: in use by another process" in done.stderr
+    assert child.name in done.stderr
 
 
 @pytest.mark.exhaustive

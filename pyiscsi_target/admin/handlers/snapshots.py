@@ -45,6 +45,7 @@ from ...storage.snapshot_names import snapshot_path
 from ...storage.space import Reserves
 from ...util.errors import ErrorKind
 from ...util.memory import trim_heap
+from ...util.remedy import Remedy
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
@@ -85,6 +86,8 @@ def snapshot_requests(disks: ServedDisks, *, is_served: bool) -> dict[str, Handl
     """Return the handlers of the snapshot requests."""
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
+        if change is RESTORE and not request.force:
+            await _require_no_only_copy(disks, request.disks)
         async with disks.changing_together(() if request.dry_run else request.disks):
             images = _ServedImages(disks, is_served=is_served)
             response = await change_snapshots(images, change, request)
@@ -100,6 +103,22 @@ def snapshot_requests(disks: ServedDisks, *, is_served: bool) -> dict[str, Handl
 
     handlers = {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
     return {**handlers, "change-snapshot": relabel, "ping_sessions": partial(_ping_sessions, disks)}
+
+
+async def _require_no_only_copy(disks: ServedDisks, names: Collection[str]) -> None:
+    """Raise DiskError if restoring a snapshot would close the only copy of a disk's parent."""
+    await disks.notice_lost_files()
+    for disk in filter(None, map(disks.by_name.get, names)):
+        # A disk that has lost its image is not restored, even with `force`.
+        if disk.only_copies and all(file.is_parent for file in disk.lost_files):
+            config = str(disk.full_config.source.file or "CONFIG")
+            rescue = Remedy("Rescue the disk", "rescue", {"disk": disk.name}, config)
+            predicate = (
+                f"was not changed, because the server has the only copy of {disk.only_copies[0]}"
+                f" (--force discards it); to keep it, first run: {rescue}"
+            )
+            error = DiskError.stating(disk.name, predicate)
+            raise error.with_remedy(rescue).of_kind(ErrorKind.IN_USE)
 
 
 async def _ping_sessions(disks: ServedDisks, request: PingSessionsRequest) -> Json:

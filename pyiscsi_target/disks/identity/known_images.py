@@ -34,7 +34,9 @@ class KnownImage:
     directory: str | None = None  # the file mark of the image's directory, as recorded
 
     def __str__(self) -> str:
-        return f'the detached disk "{self.name}"' if self.is_detached else f'disk "{self.name}"'
+        if self.is_detached:
+            return f'the detached disk "{self.name}"'
+        return f'disk "{self.name}" of the config'
 
     def was_deleted(self) -> bool:
         """Return whether the image is missing from the very directory that it was in. Blocking.

@@ -144,6 +144,16 @@ async def survive_emergencies(text, lab):
     await run("disk rescue NAME")
     await lab.nodes.look_at_disks()
 
+    image.unlink()
+    await lab.nodes.perform("disconnect")
+    await run("backup FOLDER")
+    await run("backups verify FOLDER")
+    await lab.run(f"! {inline(text, 'stop')}")
+    await run("stop --force")
+    await run("serve")
+    await run("backups restore FOLDER NAME --alone")
+    await lab.nodes.look_at_disks()
+
     await lab.stop()
     lab.config.unlink()
     await run("init FILE --empty")

@@ -7,7 +7,6 @@ from pydantic import Field
 
 from ....config.model import Config
 from ....config.values import format_size
-from ....disks.identity.known_images import KnownImage
 from ....server.reload.change import Predicate, Subject
 from ....storage.file.allocation import space_used
 from ....storage.file.file_mark import file_mark
@@ -63,7 +62,7 @@ class DeleteImage(Action):
             how = context.wording(cli=" with --confirm", web="")
             raise UsageError(f'nothing was deleted; to confirm, repeat the name "{self.name}"{how}')
         with context.edit() as edit:  # so that no other action attaches the image meanwhile
-            if absent := context.dependents(edit.config).absent_disk(self.name):
+            if absent := context.dependents(edit.config).absent_child(self.name):
                 return self._give_up(context, edit.config, absent)
             path, *snapshots = files = self._deletable(edit.config, context.file)
             try:
@@ -89,15 +88,15 @@ class DeleteImage(Action):
         report_event(edit.config.server.state_dir, "image_deleted", name=self.name, path=str(path))
         return Outcome((f'Deleted {path}, the image of disk "{self.name}".',), result=facts)
 
-    def _give_up(self, context: ActionContext, config: Config, image: KnownImage) -> Outcome:
-        """Release the parents of an image that is absent."""
+    def _give_up(self, context: ActionContext, config: Config, absent: Path) -> Outcome:
+        """Release the parents that are kept for an absent file of the disk."""
         context.ask(config, "give_up_image", disk=self.name, dry_run=context.dry_run)
-        facts = {"disk": self.name, "path": str(image.path), "freed_bytes": 0}
+        facts = {"disk": self.name, "path": str(absent), "freed_bytes": 0}
         if context.dry_run:
-            details = [f"{image.path} is unavailable, and its parents will be released"]
+            details = [f"{absent} is unavailable, and its parents will be released"]
             row = change("removed", Subject("image of disk", self.name), details)
             return Outcome(changes=(row,), result=facts)
-        line = f"{image.path} is unavailable, so nothing was deleted. Its parents were released."
+        line = f"{absent} is unavailable, so nothing was deleted. Its parents were released."
         return Outcome((line,), result=facts)
 
     def _deletable(self, config: Config, file: Path) -> list[Path]:
