@@ -30,7 +30,7 @@ TWO_DISKS = {name: {"path": f"{name}.img", "size": "1 MiB"} for name in "ab"}
 
 @pytest.fixture
 def stops(monkeypatch):
-    """Let `stop` return at once, and return the list to which each stop request is added."""
+    """Let `stop` return immediately, and return the list to which each stop request is added."""
     requests = []
     monkeypatch.setattr("pyiscsi_target.cli.stop.is_in_use", lambda directory: False)
     monkeypatch.setattr(

@@ -10,8 +10,9 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Lock
+from typing import Any, TypeVar
 
-from ...config.model import Config, DiskConfig
+from ...config.model import DiskConfig
 from ...log import log_event
 from ...state.store import StateError, StateStore
 from ...storage.base import StorageError, StorageFault
@@ -19,13 +20,14 @@ from ...storage.devices.identity import DeviceIdentity
 from ...storage.formats import ImageFormat
 from ...storage.images.neighbors import Neighbors
 from ...util.similar_names import SimilarNames
-from ..dependents import Dependents, FindBackup
 from .document import DOCUMENT, IdentityRecord, ImageRecord, Records, changing_records, load_records
 from .images import assign_images
 
 _PARENT_KEYS = {"parents", "directory"}
 _UNSAVED_SIZE = "if the disk has shrunk, it will be rejected as truncated at the next start"
 _UNSAVED_PARENTS = "until the disk is opened again, its parents are safe only while it is available"
+
+_T = TypeVar("_T")
 
 _log = logging.getLogger(__name__)
 
@@ -88,7 +90,7 @@ class DiskRecords:
         self._read_from: list[bytes] | None = None  # the file contents that `_read` came from
         self._names: SimilarNames | None = None  # a cache, set only inside `together`
         self._neighbors: Neighbors | None = None  # a cache, set only inside `together`
-        self._dependents: Dependents | None = None  # a cache, set only inside `together`
+        self._shared: dict[object, Any] = {}  # a cache, set only inside `together`
         self._changes: Records = {}  # not saved yet
 
     @contextmanager
@@ -107,7 +109,8 @@ class DiskRecords:
         finally:
             with self._lock:
                 self._is_together = False
-                self._read = self._names = self._neighbors = self._dependents = None
+                self._read = self._names = self._neighbors = None
+                self._shared = {}
                 self._save_deferred(self._changes.keys() - self.changing)
 
     def save_changes(self, disks: Collection[str]) -> None:
@@ -154,13 +157,12 @@ class DiskRecords:
         """An index of the snapshots of images, cached during `together`."""
         return self._neighbors or Neighbors()
 
-    def dependents(self, config: Config, backup_with: FindBackup) -> Dependents:
-        """Return the lookup for opening the disks of a config, cached during `together`."""
+    def shared(self, lookup: _T) -> _T:
+        """Return `lookup`, or during `together` the first one of its type, which has a cache."""
         with self._lock:
-            dependents = self._dependents or Dependents([config], backup_with, trusts_records=True)
             if self._is_together:
-                self._dependents = dependents
-            return dependents
+                lookup = self._shared.setdefault(type(lookup), lookup)
+            return lookup
 
     def _entries(self) -> Records:
         """Return the stored entries, which are parsed again only if their files have changed."""
