@@ -42,12 +42,10 @@ PERMITTED = {
     "config/access/acl_advice.py": {"allow"},  # unfinished setup, for `check` and the log
     "config/editing/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
     "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
-    "disks/disk.py": {"disk rescue", "reload"},  # for the log
+    "disks/disk.py": {"disk rescue"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
-    "disks/lost_files.py": {"reload"},  # the alert of a disconnected drive has a button
     "server/access/denied_logins.py": {"allow"},  # for the log; the alert has a button
     "server/connections.py": {"portal enable"},  # for the log
-    "server/reload/failed_disks.py": {"reload"},  # the disk's alert has a button
     "server/reload/plan.py": {"disk resize"},  # the web UI may not shrink disks
     "server/stale_registrations.py": {"reservations"},  # for the log
     "server/unfencing.py": {"reservations"},  # a button would unfence a host

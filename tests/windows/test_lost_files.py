@@ -48,6 +48,7 @@ def test_disk_that_has_lost_files_is_rescued_or_restored(windows, run, tmp_path)
         assert alert["kind"] == "disk_file_lost"
         assert windows.path(snapshot) in alert["text"]
         assert snapshot.name in run("disk", "snapshot", "two", "data", "--config", config, status=1)
+        assert not json_in(run("status", config, "--json"))["if_stopped"]["only_copies"]
         recycled.rename(snapshot)
         assert alerts() == []
 
@@ -65,6 +66,7 @@ def test_disk_that_has_lost_files_is_rescued_or_restored(windows, run, tmp_path)
 
         snapshot.unlink()
         run("backup", config, backups)
+        assert "disk rescue" in run("stop", config, status=1)
         run("stop", config, "--force")
     run("backups", "restore", config, backups, "data")
     assert not snapshot.exists()
