@@ -518,6 +518,7 @@ async def test_replaced_file_is_served_only_when_no_host_uses_the_old_one(tmp_pa
         live.allowed_error = "disk_file_lost"
         peer = await live.log_in()
         assert not await write(peer, b"old")
+        (tmp_path / "a.img").rename(tmp_path / "old.img")  # so that it is not the only copy
         replace_image(tmp_path, b"new")
         refused = await reload(live, tmp_path, disks=disks)
         assert not refused["applied"]
