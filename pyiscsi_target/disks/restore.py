@@ -104,7 +104,7 @@ class Restore:
             yield
 
     def withhold(self) -> None:
-        """Keep the disks NOT READY until `end`, for writing that takes too long for a pause."""
+        """Keep the disks NOT READY until `end`, if the writing would outlast a pause."""
         for disk in self._disks:
             disk.unit.withhold()
 

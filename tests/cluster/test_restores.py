@@ -2,150 +2,33 @@
 
 import asyncio
 import errno
-import json
 import os
-import shlex
-import shutil
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack
 from dataclasses import replace
-from threading import Event, RLock
-from unittest import mock
+from threading import Event
 
 import pytest
 
 from pyiscsi_target.admin.actions.restore import restore_writing
-from pyiscsi_target.admin.control import ask, asking
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import snapshot_request
 from pyiscsi_target.admin.handlers import snapshots as snapshot_handlers
-from pyiscsi_target.admin.handlers.restore import PIECE
 from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.client import cdbs
-from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
 from pyiscsi_target.disks import restore_marker
-from pyiscsi_target.disks.disk import ServedDisk
-from pyiscsi_target.disks.operation_locks import current_restore
 from pyiscsi_target.state.store import StateError, StateStore
-from pyiscsi_target.storage.base import StorageError, StorageFault
-from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshots import list_snapshots
-from tests.support.frontends.commands import command, result_of, succeeds
-from tests.support.scenarios.stale_hosts import BLOCK, DISKS, NODE, OTHER, Lab, write
+from tests.support.frontends.commands import result_of
+from tests.support.scenarios.restores import MONDAY, SOURCES, TUESDAY, Database
+from tests.support.scenarios.stale_hosts import BLOCK, DISKS, NODE, write
 from tests.support.servers.live import MIB
 from tests.support.system.io_engines import without_aio
-
-SOURCES = ["snapshot", "backup"]
-MONDAY, TUESDAY = ["monday"] * 2, ["tuesday"] * 2
-
-
-class Database(Lab):
-    """Two disks, which have a snapshot and a backup of Monday, and Tuesday's data."""
-
-    def __init__(self, directory, monkeypatch):
-        super().__init__(directory, monkeypatch)
-        self.monkeypatch = monkeypatch
-
-    async def save(self, source):
-        self.live_through("monday")
-        self.state.mkdir(exist_ok=True)
-        if source == "snapshot":
-            await self.run("disk snapshot monday data logs")
-            self.words = ["disk", "restore", "monday", *DISKS]
-        else:
-            await succeeds("backup", self.file, self.directory / "backups")
-            self.words = ["backups", "restore", self.directory / "backups", *DISKS]
-        self.source = source
-        self.live_through("tuesday")
-
-    def image(self, disk):
-        return self.directory / f"{disk}.img"
-
-    def live_through(self, day):
-        for disk in DISKS:
-            self.image(disk).write_bytes(day.encode().ljust(512).ljust(MIB, b"\0"))
-
-    def days(self):
-        return [self.image(disk).read_bytes()[:512].strip().decode() for disk in DISKS]
-
-    @asynccontextmanager
-    async def serving(self):
-        async with super().serving() as live:
-            live.allowed_error = "disk_not_ready"
-            yield live
-
-    def ready(self):
-        return [disk for disk in DISKS if self.unit(disk).why_not_ready() is None]
-
-    def stale(self):
-        return {host for disk in self.stored()["disks"].values() for host in disk["stale"]}
-
-    async def restore(self, *options):
-        return await command(*self.words, "--config", self.file, *options)
-
-    async def status(self):
-        return await asyncio.to_thread(ask, self.state, "status")
-
-    async def follow_alert(self):
-        (alert,) = [
-            alert for alert in (await self.status())["alerts"] if alert["level"] == "critical"
-        ]
-        await succeeds(*shlex.split(alert["command"])[1:])
-
-    def before_writing(self, patch, disk, call):
-        """Call `call` in a thread just before the data of a disk is replaced."""
-        if self.source == "snapshot":
-            exchange = ServedDisk.exchange
-
-            async def call_and_exchange(served, change, **options):
-                def step(locks):
-                    if served.name == disk:
-                        call()
-                    change(locks)
-
-                await exchange(served, step, **options)
-
-            patch.setattr(ServedDisk, "exchange", call_and_exchange)
-            return
-        send = restore_writing.send_copy
-
-        def send_copy(incoming, content, *arguments):
-            if content.image.disk == disk:
-                call()
-            send(incoming, content, *arguments)
-
-        patch.setattr(restore_writing, "send_copy", send_copy)
-
-    async def fail_at(self, disk, *options):
-        with self.monkeypatch.context() as patch:
-            self.before_writing(patch, disk, fail)
-            result = await self.restore(*options)
-        assert result.exit_code == 1, result.output
-        return result.output
-
-    @asynccontextmanager
-    async def between_disks(self, *options):
-        """Run a restore that waits during the block, after it has written the first disk."""
-        is_between, may_continue = Event(), Event()
-        with self.monkeypatch.context() as patch:
-            self.before_writing(patch, "logs", lambda: (is_between.set(), may_continue.wait()))
-            restore = asyncio.create_task(self.restore(*options))
-            try:
-                await self.live.until(lambda: is_between.is_set() or restore.done())
-                assert is_between.is_set(), (await restore).output
-                yield
-            finally:
-                may_continue.set()
-                result = await restore
-        assert result.exit_code == 0, result.output
 
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
     return Database(tmp_path, monkeypatch)
-
-
-def fail(*_):
-    raise StorageError(StorageFault.MEDIUM, "the drive has failed")
 
 
 # While it runs
@@ -323,247 +206,6 @@ async def test_online_snapshot_restore_of_three_disks_takes_at_most_40_syncs(lab
                     patch.setattr(os, name, counted(getattr(os, name)))
                 await lab.run("disk restore monday a b c")
     assert 20 < len(syncs) <= 40
-
-
-# Interruptions
-
-
-@pytest.mark.parametrize("is_running", [True, False])
-@pytest.mark.parametrize("source", SOURCES)
-async def test_interrupted_restore_has_one_alert_whose_command_completes_it(
-    lab, source, is_running
-):
-    await lab.save(source)
-    if not is_running:
-        output = await lab.fail_at("logs")
-    async with lab.serving():
-        if is_running:
-            output = await lab.fail_at("logs")
-        assert (lab.days(), lab.ready()) == (["monday", "tuesday"], [])
-        assert (await lab.status())["alerts"][0]["command"] in output
-        node = await lab.live.connect()
-        await node.log_in(initiator=NODE)
-        async with lab.live.responding():
-            await lab.follow_alert()
-        assert (lab.days(), lab.ready()) == (MONDAY, [*DISKS])
-        await node.ready()
-        assert not await write(node)
-        assert "disk_not_ready" not in str(lab.alerts())
-
-
-@pytest.mark.slow(after=1)
-@pytest.mark.parametrize("source", SOURCES)
-async def test_repeated_restore_raises_no_alert_while_it_runs(lab, source):
-    await lab.save(source)
-    await lab.fail_at("logs")
-    async with lab.serving(), lab.between_disks():
-        assert not lab.alerts()
-
-
-@pytest.mark.parametrize("is_running", [True, False])
-@pytest.mark.parametrize("source", SOURCES)
-async def test_restore_that_has_changed_nothing_leaves_the_disks_online_and_nobody_stale(
-    lab, source, is_running
-):
-    await lab.save(source)
-    async with lab.serving():
-        await lab.leave(await lab.connect(OTHER))
-        lab.live.make_stale(OTHER)
-        await lab.leave(await lab.connect())
-    if not is_running:
-        await lab.fail_at("data")
-    async with lab.serving():
-        if is_running:
-            await lab.fail_at("data")
-        assert (lab.days(), lab.ready(), lab.stale()) == (TUESDAY, [*DISKS], {OTHER})
-        assert await write(await lab.connect())
-    assert not [*lab.state.glob("*.restoring")]
-
-
-@pytest.mark.slow(after=1)
-@pytest.mark.parametrize("source", SOURCES)
-async def test_repetition_that_has_changed_nothing_keeps_the_disks_offline(lab, source):
-    await lab.save(source)
-    async with lab.serving():
-        await lab.fail_at("logs")
-        await lab.fail_at("data")
-        assert not lab.ready()
-        await lab.follow_alert()
-
-
-@pytest.mark.parametrize("step", ["snapshot", "missing image"])
-async def test_failure_just_after_the_first_rename_keeps_the_disks_offline(lab, monkeypatch, step):
-    await lab.save("snapshot" if step == "snapshot" else "backup")
-    if step == "snapshot":
-        copy = snapshots.copy_file
-        monkeypatch.setattr(
-            snapshots, "copy_file", lambda *paths, **options: fail(copy(*paths, **options))
-        )
-    else:
-        lab.image("data").unlink()
-        monkeypatch.setattr(restore_writing, "announce_new_image", fail)
-    async with lab.serving():
-        assert (await lab.restore()).exit_code == 1
-        assert (lab.days(), lab.ready()) == (["monday", "tuesday"], [])
-
-
-async def test_restored_disk_that_is_empty_stays_offline_too(lab):
-    await lab.save("snapshot")
-    snapshot = lab.directory / "data@monday.img"
-    snapshot.chmod(0o600)
-    snapshot.write_bytes(bytes(MIB))
-    await lab.fail_at("logs")
-    async with lab.serving():
-        assert not lab.ready()
-
-
-async def test_alert_is_one_even_if_an_image_is_still_missing(lab, monkeypatch):
-    await lab.save("backup")
-    lab.image("logs").unlink()
-    async with lab.serving():
-        with monkeypatch.context() as patch:
-            patch.setattr(restore_writing, "standalone_image", fail)
-            assert (await lab.restore()).exit_code == 1
-        await lab.follow_alert()
-        assert lab.days() == MONDAY
-
-
-@pytest.mark.parametrize("has_written", [False, True])
-async def test_command_that_dies_leaves_the_disks_offline_only_if_it_has_written(lab, has_written):
-    await lab.save("backup")
-
-    def die():
-        current_restore.set("1")
-        with (
-            asking(lab.state, "begin_restore", disks=[*DISKS], arguments={}),
-            asking(lab.state, "restore_disk", disk="data", size_bytes=MIB) as (_, incoming),
-        ):
-            if has_written:
-                incoming.send(PIECE.pack(0, 512, 0, 0, 512) + bytes(512))
-
-    async with lab.serving() as live:
-        await asyncio.to_thread(die)
-        await live.until(lambda: not live.app._control.busy)
-        assert lab.ready() == ([] if has_written else [*DISKS])
-
-
-async def test_server_that_stops_keeps_the_markers_of_a_running_command(lab):
-    await lab.save("backup")
-    current_restore.set("1")
-    begin = asking(lab.state, "begin_restore", disks=[*DISKS], arguments={})
-    with ExitStack() as connection:
-        async with lab.serving():
-            await asyncio.to_thread(connection.enter_context, begin)
-    assert len([*lab.state.glob("*.restoring")]) == len(DISKS)
-
-
-async def test_snapshot_restore_is_completed_after_a_rename(lab):
-    await lab.save("snapshot")
-    await lab.fail_at("logs")
-    await lab.run("disk rename logs journal")
-    lab.config = load_config(lab.file)
-    async with lab.serving() as live:
-        await lab.follow_alert()
-        assert not live.app.disks_not_ready()
-
-
-@pytest.mark.parametrize(
-    "content",
-    [
-        "",
-        "\0[",
-        '{"arguments": 7}',
-        json.dumps({"stage": "waiting", "command": 7, "id": "00", "file": None}),
-        json.dumps({"stage": "written", "arguments": {"folder": "backups", "disk": [*DISKS]}}),
-    ],
-)
-async def test_earlier_or_damaged_marker_keeps_its_disk_offline_until_a_restore(lab, content):
-    await lab.save("snapshot")
-    (lab.state / "data.restoring").write_text(content)
-    async with lab.serving():
-        assert lab.ready() == ["logs"]
-        assert "interrupted" in lab.alerts()[0]["text"]
-        await lab.run("disk restore monday data --alone")
-        assert lab.ready() == [*DISKS]
-
-
-async def test_restore_waits_for_a_running_attempt_to_open_its_disk(lab, monkeypatch):
-    """A cancelled attempt's thread would continue, and lock the image against the restore."""
-    await lab.save("snapshot")
-    await lab.fail_at("logs")
-    may_finish, results, stop = asyncio.Event(), [], ServedDisk.stop_retrying
-
-    async def slow_open(*_):
-        await may_finish.wait()
-        results.append(lab.days())
-        fail()
-
-    async def stop_and_let_finish(disk):
-        asyncio.get_running_loop().call_later(0.01, may_finish.set)
-        return await stop(disk)
-
-    async with lab.serving() as live:
-        disk = live.app._disks.by_name["logs"]
-        await disk.stop_retrying()
-        with monkeypatch.context() as patch:
-            patch.setattr(disk, "open", slow_open)
-            disk.start_opening()
-            await live.until(disk._attempt.locked)
-        monkeypatch.setattr(disk, "stop_retrying", lambda: stop_and_let_finish(disk))
-        await lab.follow_alert()
-    assert results == [["monday", "tuesday"]]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
-@pytest.mark.parametrize("source", SOURCES)
-async def test_kill_at_any_point_leaves_all_disks_offline_or_at_one_point_in_time(
-    tmp_path, monkeypatch, source, is_running
-):
-    (directory := tmp_path / "lab").mkdir()
-    lab = Database(directory, monkeypatch)
-    await lab.save(source)
-    async with AsyncExitStack() as stack:
-        await stack.enter_async_context(lab.serving())
-        await lab.leave(await lab.connect())
-        await lab.hosts.save()
-        if not is_running:
-            await stack.aclose()
-        with killed_trees(directory, tmp_path / "kills") as states:
-            assert (await lab.restore()).exit_code == 0
-    outcomes = set()
-    for state in states:
-        shutil.rmtree(directory)
-        state.rename(directory)
-        async with lab.serving():
-            outcomes.add((*lab.days(), len(lab.ready())))
-            assert lab.stale() == {NODE} or lab.days() == TUESDAY
-            if not lab.ready():
-                await lab.follow_alert()
-                assert (lab.days(), lab.ready()) == (MONDAY, [*DISKS])
-    online = {outcome for outcome in outcomes if outcome[2]}
-    assert online == {(*TUESDAY, 2), (*MONDAY, 2)}
-    assert ("monday", "tuesday", 0) in outcomes
-
-
-@contextmanager
-def killed_trees(directory, copies):
-    """Copy a directory at each sync and after each rename or deletion, and yield the copies."""
-    found, lock = [], RLock()
-
-    def then_copy(call):
-        def called(*arguments, **options):
-            with lock:
-                call(*arguments, **options)
-                found.append(copies / str(len(found)))
-                shutil.copytree(directory, found[-1], ignore=shutil.ignore_patterns("control"))
-
-        return called
-
-    names = ("fsync", "fdatasync", "rename", "replace", "unlink")
-    calls = {name: then_copy(getattr(os, name)) for name in names}
-    with without_aio(), mock.patch.dict(vars(os), calls):
-        yield found
 
 
 # Hosts and the state directory

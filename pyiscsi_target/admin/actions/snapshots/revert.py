@@ -158,7 +158,11 @@ class RevertToSnapshot(SnapshotAction):
             return super()._ask(context, config, disks, **options)
         try:
             return super()._ask(context, config, disks, **options)
-        except (ExpectedError, KeyboardInterrupt) as error:
+        except KeyboardInterrupt:
+            if not _has_server(context, config):  # a server completes the restore
+                warn_if_incomplete(context, config, disks)
+            raise
+        except ExpectedError as error:
             warn_if_incomplete(context, config, disks)
             if not isinstance(error.__cause__, ConnectionError):
                 raise

@@ -189,10 +189,10 @@ def test_deleted_disk_has_the_group_of_its_backup(lab, is_renamed):
     assert lab.days() == ["monday", "monday"]
 
 
-@pytest.mark.parametrize("where", ["beside the config", "elsewhere"])
+@pytest.mark.parametrize("where", ["next to the config", "elsewhere"])
 def test_file_that_the_config_serves_is_treated_as_its_disk(tmp_path, monkeypatch, where):
     lab = Database(tmp_path)
-    monkeypatch.chdir(lab.directory if where == "beside the config" else tmp_path)
+    monkeypatch.chdir(lab.directory if where == "next to the config" else tmp_path)
     run("disk", "snapshot", "monday", *map(lab.image, DISKS))
     lab.live_through("tuesday")
     _, together, _ = commands_in(run("disk", "restore", "monday", lab.image("data"), status=2))
