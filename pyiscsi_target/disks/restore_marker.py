@@ -40,7 +40,7 @@ RESTORE_AGAIN = "Restore again"
 """The label of the remedy for an interrupted restore."""
 
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
-_NO_FILE = ""  # in a record: the disk is marked, but its marker file has yet to be created
+_NO_FILE = ""  # in a record: the disk is marked, but may have no marker file yet
 
 
 class RestoreMarker:
@@ -176,21 +176,24 @@ def set_markers(markers: Sequence[RestoreMarker], arguments: dict[str, Any]) -> 
         ids[marker._disk] = kept_id if isinstance(kept_id, str) else new_id
     with first._errors():
         first._records.change_now({disk: _entry(ids[disk], _NO_FILE, arguments) for disk in ids})
-    with_file = {}
+    is_of_snapshot = _is_of_snapshot(arguments)
     for marker in markers:
-        restore_id = ids[marker._disk]
         with marker._errors():
             try:
-                marker._write_file(restore_id, arguments)
+                marker._write_file(ids[marker._disk], arguments)
             except OSError as error:
                 # Restoring a snapshot frees space, so it must work on a full drive.
-                if error.errno not in _NO_SPACE or not _is_of_snapshot(arguments):
+                if error.errno not in _NO_SPACE or not is_of_snapshot:
                     raise
-            else:
-                with_file[marker._disk] = _entry(restore_id, _location(marker._file), arguments)
     with first._errors():
         sync_directory(first._file.parent)
-        first._records.change_now(with_file)
+        # Hosts wait during a snapshot restore, so that leaves this save to `exists`.
+        if not is_of_snapshot:
+            with_files = {
+                marker._disk: _entry(ids[marker._disk], _location(marker._file), arguments)
+                for marker in markers
+            }
+            first._records.change_now(with_files)
 
 
 def remove_markers(markers: Sequence[RestoreMarker]) -> None:

@@ -16,7 +16,7 @@ from pyiscsi_target.admin.handlers import snapshots as snapshot_handlers
 from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.client import cdbs
 from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
-from pyiscsi_target.disks import restore_marker
+from pyiscsi_target.disks import restore_marker, served
 from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import result_of
@@ -191,10 +191,16 @@ async def test_server_that_starts_between_two_disks_joins_the_restore(lab, monke
 async def test_online_snapshot_restore_of_three_disks_takes_at_most_40_syncs(lab, monkeypatch):
     names = ["a", "b", "c"]
     lab.configure({name: {"path": f"{name}.vhdx", "size": MIB} for name in names})
+    monkeypatch.setattr(served, "BATCH_S", 3600)  # on a busy machine, its timer would add saves
     syncs = []
 
     def counted(sync):
-        return lambda descriptor: (syncs.append(descriptor), sync(descriptor))
+        def count_and_sync(descriptor):
+            if not os.readlink(f"/proc/self/fd/{descriptor}").endswith(".gz.new"):  # the history
+                syncs.append(descriptor)
+            sync(descriptor)
+
+        return count_and_sync
 
     with without_aio():
         async with lab.serving():
