@@ -144,15 +144,13 @@ class RestoreMarker:
         return bool(marked and self._image and file_mark(self._image) not in (None, marked))
 
     def _create(self, restore_id: str | None, arguments: dict[str, Any] | None) -> None:
-        self._write_file(restore_id, arguments)
-        sync_directory(self._file.parent)
+        _write({self._file: self._content(restore_id, arguments)})
         self._records.change(self._disk, _entry(restore_id, _location(self._file), arguments))
 
-    def _write_file(self, restore_id: str | None, arguments: dict[str, Any] | None) -> None:
+    def _content(self, restore_id: str | None, arguments: dict[str, Any] | None) -> dict[str, Any]:
         # A snapshot restore replaces the image itself, so another file there proves nothing.
         image = None if _is_of_snapshot(arguments) else self._image
-        content = {"id": restore_id, "arguments": arguments, "file": image and file_mark(image)}
-        _write(self._file, content)
+        return {"id": restore_id, "arguments": arguments, "file": image and file_mark(image)}
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -169,30 +167,26 @@ def set_markers(markers: Sequence[RestoreMarker], arguments: dict[str, Any]) -> 
     Blocking. Raises StorageError, after which some markers may exist.
     """
     first, new_id = markers[0], secrets.token_hex(8)
-    ids = {}
+    is_of_snapshot = _is_of_snapshot(arguments)
+    contents, without_files, with_files = {}, {}, {}
     for marker in markers:
         # Another gateway may have a marker file, which it deletes when a restore with its ID ends.
-        kept_id = None if _is_of_snapshot(arguments) else _read(marker._file).get("id")
-        ids[marker._disk] = kept_id if isinstance(kept_id, str) else new_id
+        restore_id = _read(marker._file).get("id")
+        if is_of_snapshot or not isinstance(restore_id, str):
+            restore_id = new_id
+        contents[marker._file] = marker._content(restore_id, arguments)
+        without_files[marker._disk] = _entry(restore_id, _NO_FILE, arguments)
+        with_files[marker._disk] = _entry(restore_id, _location(marker._file), arguments)
     with first._errors():
-        first._records.change_now({disk: _entry(ids[disk], _NO_FILE, arguments) for disk in ids})
-    is_of_snapshot = _is_of_snapshot(arguments)
-    for marker in markers:
-        with marker._errors():
-            try:
-                marker._write_file(ids[marker._disk], arguments)
-            except OSError as error:
-                # Restoring a snapshot frees space, so it must work on a full drive.
-                if error.errno not in _NO_SPACE or not is_of_snapshot:
-                    raise
-    with first._errors():
-        sync_directory(first._file.parent)
+        first._records.change_now(without_files)
+        try:
+            _write(contents)
+        except OSError as error:
+            # Restoring a snapshot frees space, so it must work on a full drive.
+            if error.errno not in _NO_SPACE or not is_of_snapshot:
+                raise
         # Hosts wait during a snapshot restore, so that leaves this save to `exists`.
         if not is_of_snapshot:
-            with_files = {
-                marker._disk: _entry(ids[marker._disk], _location(marker._file), arguments)
-                for marker in markers
-            }
             first._records.change_now(with_files)
 
 
@@ -279,8 +273,7 @@ def marker_renamed(
     source, target = _marker_file(state_dir, old), _marker_file(state_dir, new)
     if os.path.exists(source):
         try:
-            _write(target, _read(source))
-            sync_directory(state_dir)
+            _write({target: _read(source)})
         except OSError as error:
             raise open_error(error, str(target)) from error
     else:
@@ -327,9 +320,12 @@ def _read(file: Path) -> dict[str, Any]:
     return {}
 
 
-def _write(file: Path, content: dict[str, Any]) -> None:
-    with synced_file(file, "wb", open_for_owner) as stream:
-        stream.write(json.dumps(content).encode())
+def _write(contents: dict[Path, dict[str, Any]]) -> None:
+    """Write marker files durably. They must all be in one directory."""
+    for file, content in contents.items():
+        with synced_file(file, "wb", open_for_owner) as stream:
+            stream.write(json.dumps(content).encode())
+    sync_directory(file.parent)
 
 
 def _delete(file: Path) -> None:
