@@ -63,9 +63,9 @@ def test_each_key_is_negotiated_with_its_result_function(key, offer, result):
 
 
 @pytest.mark.parametrize("key", ["IFMarker", "OFMarker"])
-def test_13_25_markers_are_rejected_but_understood(key):
-    """RFC 7143 13.25: Markers are rejected. Their keys never get the response NotUnderstood."""
-    assert answers_to([*names(), (key, "Yes")])[key] in ("Reject", "No")
+def test_13_25_markers_are_declined_but_understood(key):
+    """RFC 7143 13.25: Markers are declined. Their keys never get the response NotUnderstood."""
+    assert answers_to([*names(), (key, "Yes")])[key] == "No"
 
 
 def test_13_normal_session_keys_are_irrelevant_in_discovery():

@@ -191,10 +191,10 @@ class TestLists:
 
 
 @pytest.mark.parametrize("name", MARKERS)
-def test_obsolete_marker_keys_are_rejected(name):
+def test_markers_are_declined_and_their_intervals_rejected(name):
     """The answer must not be NotUnderstood (section 13.25)."""
     for text in ("Yes", "No", "2048~8192", "2048"):
-        assert answer(name, text) == REJECT
+        assert answer(name, text) == ("No" if name.endswith("Marker") else REJECT)
 
 
 class TestDeclarations:
