@@ -516,6 +516,8 @@ class Application:
             hint="send the signal again to stop without waiting for initiators",
         )
         self._history.begin_stop()
+        # The server may be killed while it waits. After a reboot, its writers would be stale.
+        self._disks.hosts.flush_for_writers(includes_recent=True)
         await self._rescues.finished()
         self._portals.close()
         await self._schedule.stop()

@@ -8,7 +8,7 @@ failure. When it succeeds, a unit attention (28h/00h) reports that the medium ma
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -43,6 +43,9 @@ from .change_tracker import ChangeTracker
 from .file_checks import size_mismatch
 from .fixed_space import FixedSpace
 from .free_space import FreeSpace, warning_bytes
+from .host_record import HostRecord
+from .identity.detached import has_changed_while_detached
+from .identity.document import IdentityRecord
 from .lost_files import Fate, LostFile
 from .reopening import exchangeable_image
 
@@ -72,9 +75,11 @@ class ServedDisk:
         unit: LogicalUnit,
         backend: Backend,
         full_config: Config,
-        save_hosts: Callable[[], Awaitable[bool]],
+        hosts: HostRecord,
+        detached: IdentityRecord | None,
     ) -> None:
-        self._save_hosts = save_hosts
+        self._hosts = hosts
+        self._detached = detached  # the record of a disk that was detached, until it is opened
         self.name = unit.name
         self.unit = unit
         self.backend = backend
@@ -188,8 +193,9 @@ class ServedDisk:
             locks=locks,
             layers=layers,
         )
+        await self._notice_other_content()
         store = await self.tracker.open(self.backend, opening)
-        self.store = store
+        self.store, self._detached = store, None
         await self._notice_lost_writes(store)
         self.backend.configure_store(store)  # the config may have changed meanwhile
         set_drive(self, self.backend.drive)
@@ -204,6 +210,16 @@ class ServedDisk:
             self.why_not_ready = self.missing_parent = None
             log_event(_log, logging.WARNING, "disk_back", disk=self.name)
 
+    async def _notice_other_content(self) -> None:
+        """Make a returning disk's hosts stale if it has changed. Opening it erases the evidence."""
+        if self._detached is None or self.path is None:
+            return
+        state_dir = self.backend.records.store.directory
+        has_changed = partial(has_changed_while_detached, self._detached, self.path, state_dir)
+        if await run_in_thread(has_changed):
+            self._hosts.mark_restored(self.unit.stale_hosts)
+            await self._hosts.try_to_save()
+
     async def _notice_lost_writes(self, store: BackingStore) -> None:
         """Make the writers stale if the last store has failed, or a journal shows a loss."""
         if self.unit.stale_hosts.has_failed:
@@ -211,7 +227,7 @@ class ServedDisk:
         image = next(image_chain(store), None)
         if isinstance(image, VhdxDisk) and image.has_lost_writes and not image.file.read_only:
             self.lose_writes()
-            if await self._save_hosts():  # until then, the journal is the only evidence
+            if await self._hosts.try_to_save():  # until then, the journal is the only evidence
                 await image.forget_lost_writes()
 
     def lose_writes(self) -> None:

@@ -5,8 +5,12 @@ without being asked to. A host that is not remembered is stale only in a recover
 identified by their seeds, so the record is not affected by a rename, and also covers disks that are
 not being served.
 
+A host keeps the device of a disk that is unmapped, and may still have it mounted, even after a
+reconnect. Its LUN map therefore keeps that disk too.
+
 The record has the boot ID of the machine that saved it. Closing a disk clears its writers, so
-writers with another boot ID date from a power failure.
+writers with another boot ID date from a power failure. While the record cannot be saved, its stale
+hosts are kept in a `HostNote`.
 """
 
 import asyncio
@@ -16,15 +20,17 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from time import time
+from typing import NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
 from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit, MappedNexus
 from ..scsi.stale_hosts import Cause, StaleHosts
-from ..state.store import Document, StateError
-from ..util.tasks import BackgroundTasks, periodically
+from ..state.store import Document, StateError, StateReader
+from ..util.tasks import periodically
 from ..util.threads import run_in_thread
+from .host_note import HostNote, StaleBySeed
 from .ping import Ping
 from .reservations import read_boot_id
 from .state_router import StateRouter
@@ -37,12 +43,21 @@ CEPH_TIMEOUT_S = 5.0  # for the last save, if the cluster is not responding
 RECOVERY_S = 30 * 86400.0  # how long a host of a lost server may take to reconnect
 HOSTS_MAX = 1000  # bounds the record, because initiators choose their own names
 DETACHED_DISKS_MAX = 100  # that have stale hosts, which could still have them mounted
+_NO_LUN = -1  # in a LUN map, for a former disk whose LUN has been given to another one
 
 _LunMap = frozenset[tuple[int, str]]  # LUNs, each with the seed of its disk
 MayGet = Callable[[int, str], bool]
 """Returns whether a host can get the named disk at a LUN, from any of its addresses."""
 
 _log = logging.getLogger(__name__)
+
+
+class DiskHosts(NamedTuple):
+    """What a command needs to know to name the hosts that a restore of a disk makes stale."""
+
+    given: list[str]
+    responding: list[str]  # a forced restore spares these
+    stale: list[str]
 
 
 class _StoredDisk(BaseModel):
@@ -82,17 +97,28 @@ def recovery_document(seeds: Iterable[str]) -> Document:
     return record._document()
 
 
+def stored_record(state: StateReader) -> "HostRecord":
+    """Return the record of a server that is not running, for reading only. Blocking."""
+    record = HostRecord()
+    with suppress(StateError, ValidationError, IndexError):  # a damaged record counts as empty
+        record._use(_Stored.model_validate(state.load(DOCUMENT) or {}))
+    return record
+
+
 class HostRecord:
     """The hosts of one server, or of a command that has locked its state."""
 
     def __init__(self) -> None:
         self._state: StateRouter | None = None
+        self._note: HostNote  # from `load` on
         self._sequence = 0
         self._boot_id = ""
         self._given: dict[str, dict[str, _LunMap]] = {}  # by host and target, latest login last
         self._disks: dict[str, StaleHosts] = {}  # by seed
         self._served: dict[str, LogicalUnit] = {}  # by seed
         self._sessions: dict[str, dict[MappedNexus, str]] = {}  # by host, each with its target
+        # By host and target, the LUNs that were added since one of those sessions began or ended
+        self._added: dict[tuple[str, str], set[int]] = {}
         self._is_changed = False
         self._save_requested = asyncio.Event()
         self._saving = asyncio.Lock()
@@ -129,16 +155,27 @@ class HostRecord:
     def mark_replaced(self, unit: LogicalUnit, ping: Ping | None) -> None:
         """Make a disk's hosts stale before its content is replaced, unless they answered `ping`."""
         nexuses = unit.attentions.nexuses
-        responding = (nexus for nexus in nexuses if ping and ping.has_responded(nexus))
-        present = {nexus.initiator_name for nexus in responding if not nexus.is_validator}
-        absent = self._hosts_given(unit.stale_hosts.seed) - present
-        unit.stale_hosts.mark(absent, Cause.CONTENT_REPLACED, nexuses)
-        unit.stale_hosts.begin_replacement()
+        disk = unit.stale_hosts
+        absent = self._hosts_given(disk.seed) - _responding_hosts(unit, ping)
+        disk.mark(absent, Cause.CONTENT_REPLACED, [*nexuses, *self._sessions_that_had(disk.seed)])
+        disk.begin_replacement()
         unit.note_waiting_writes()
 
-    def mark_restored(self, seed: str) -> None:
-        """Make all hosts of a disk stale that is restored while it is not being served."""
-        self.of_disk(seed).mark(self._hosts_given(seed), Cause.CONTENT_REPLACED)
+    def mark_restored(self, disk: StaleHosts) -> None:
+        """Make all hosts of a disk stale that gets other content while it is not being served."""
+        self._disks[disk.seed] = disk
+        hosts = self._hosts_given(disk.seed)
+        disk.mark(hosts, Cause.CONTENT_REPLACED, self._sessions_that_had(disk.seed))
+
+    def hosts_of(self, seed: str, ping: Ping | None = None) -> DiskHosts:
+        """Return the hosts of a disk. Without `ping`, a host responds unless it is known not to."""
+        responding = set()
+        if (unit := self._served.get(seed)) is not None:
+            live = {nexus.initiator_name for nexus in unit.attentions.nexuses if nexus.is_live_host}
+            responding = live if ping is None else _responding_hosts(unit, ping)
+            responding -= unit.stale_hosts.rejected_hosts
+        stale = self._disks[seed].causes if seed in self._disks else {}
+        return DiskHosts(sorted(self._hosts_given(seed)), sorted(responding), sorted(stale))
 
     def begin_recovery(self, seed: str) -> None:
         """Begin the recovery period of a disk that has come from another state directory."""
@@ -152,35 +189,87 @@ class HostRecord:
         given = self._given.items()
         return {host for host, maps in given if not with_disk.isdisjoint(maps.values())}
 
+    def _sessions_that_had(self, seed: str) -> Iterator[MappedNexus]:
+        """Yield the open sessions that had a disk before their LUNs were changed."""
+        for host, sessions in self._sessions.items():
+            for nexus, target in sessions.items():
+                if any((lun, seed) in self._given[host][target] for lun in nexus.lost_luns):
+                    yield nexus
+
     # Hosts
 
-    def logged_in(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
-        """Remember a session. Its host is stale at each LUN where it last saw another disk."""
+    def logged_in(
+        self, nexus: MappedNexus, target: str, may_get: MayGet, *, is_fresh: bool
+    ) -> None:
+        """Remember a session. With `is_fresh`, its host stops being stale on the target."""
         host = nexus.initiator_name
+        is_only_session = not self._sessions_on(host, target)
         self._sessions.setdefault(host, {})[nexus] = target
+        self._added.pop((host, target), None)
         self._given[host] = lun_maps = self._given.pop(host, {})
         known = lun_maps.get(target, frozenset())
-        known_luns = {lun for lun, _ in known}
-        for lun, unit in nexus.luns.items():
-            if lun in known_luns and (lun, unit.stale_hosts.seed) not in known:
-                unit.stale_hosts.mark([host], Cause.OTHER_DISK)
-        self.remember_luns(nexus, target, may_get)
+        has_no_disks = is_fresh and is_only_session
+        kept = self._still_given(known, may_get) if has_no_disks else known
+        self._remember_luns(nexus, target, may_get, kept)
+        if is_fresh:
+            for seed in _seeds_in([known, lun_maps[target]]) & self._disks.keys():
+                disk = self._disks[seed]
+                disk.clear([host])
+                if has_no_disks and disk.has_failed:  # or reopening the disk would make it stale
+                    disk.drop_writers([host])
         if len(self._given) > HOSTS_MAX:
             self._forget_oldest()
 
-    def remember_luns(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
-        """Record the disks that a connected host has now."""
-        for unit in nexus.luns.values():
-            self._mark_if_unknown(unit.stale_hosts, nexus.initiator_name)
-        lun_map = {(lun, unit.stale_hosts.seed) for lun, unit in nexus.luns.items()}
-        lun_maps = self._given[nexus.initiator_name]
+    def luns_changed(self, nexus: MappedNexus, target: str, may_get: MayGet) -> None:
+        """Remember a session's new LUNs. One that came and went undiscovered is forgotten."""
+        host = nexus.initiator_name
+        known = self._given[host][target]
+        added = self._added.setdefault((host, target), set())
+        added |= nexus.luns.keys() - {lun for lun, _ in known}
+        undiscovered = set(added)
+        for session in self._sessions_on(host, target):
+            undiscovered -= {*session.luns, *session.lost_luns}
+        kept = frozenset((lun, seed) for lun, seed in known if lun not in undiscovered)
+        self._remember_luns(nexus, target, may_get, kept)
+
+    def _remember_luns(
+        self, nexus: MappedNexus, target: str, may_get: MayGet, known: _LunMap
+    ) -> None:
+        """Add a session's disks to those that its host has `known`.
+
+        The host becomes stale at each LUN where it last saw another disk.
+        """
+        host = nexus.initiator_name
+        known_luns = {lun for lun, _ in known}
+        for lun, unit in nexus.luns.items():
+            self._mark_if_unknown(unit.stale_hosts, host)
+            if lun in known_luns and (lun, unit.stale_hosts.seed) not in known:
+                sessions = self._sessions_on(host, target)
+                too_old = [session for session in sessions if lun in session.lost_luns]
+                unit.stale_hosts.mark([host], Cause.OTHER_DISK, too_old)
+        current = frozenset((lun, unit.stale_hosts.seed) for lun, unit in nexus.luns.items())
         # Machines that share a name can have different LUN maps, which depend on their addresses.
-        for lun, seed in lun_maps.get(target, frozenset()) - lun_map:
-            if seed in self._served and may_get(lun, self._served[seed].name):
-                lun_map.add((lun, seed))
-        if lun_maps.get(target) != frozenset(lun_map):
-            lun_maps[target] = frozenset(lun_map)
+        current |= self._still_given(known - current, may_get)
+        lun_map = _with_former_disks(current, known)
+        if self._given[host].get(target) != lun_map:
+            self._given[host][target] = lun_map
             self._changed()
+
+    def _still_given(self, lun_map: _LunMap, may_get: MayGet) -> _LunMap:
+        """Return the part of a host's LUN map that it can still get, from any of its addresses."""
+        served = ((lun, seed) for lun, seed in lun_map if seed in self._served)
+        return frozenset(
+            (lun, seed) for lun, seed in served if may_get(lun, self._served[seed].name)
+        )
+
+    def _sessions_on(self, host: str, target: str) -> list[MappedNexus]:
+        sessions = self._sessions.get(host, {})
+        return [nexus for nexus in sessions if sessions[nexus] == target]
+
+    def known_luns(self, target: str) -> list[tuple[int, str]]:
+        """Return each LUN of a target at which a host expects a disk, with that disk's seed."""
+        lun_maps = {maps[target] for maps in self._given.values() if target in maps}
+        return sorted({pair for lun_map in lun_maps for pair in lun_map if pair[0] != _NO_LUN})
 
     def _mark_if_unknown(self, disk: StaleHosts, host: str) -> None:
         """Make a host stale if it gets a disk for the first time in the disk's recovery period."""
@@ -194,6 +283,7 @@ class HostRecord:
         host = nexus.initiator_name
         sessions = self._sessions[host]
         target = sessions.pop(nexus)
+        self._added.pop((host, target), None)
         if not sessions:
             del self._sessions[host]
         if has_logged_out and target not in sessions.values():
@@ -236,28 +326,29 @@ class HostRecord:
     # In a server
 
     async def create(self) -> None:
-        """Save a new record now, so that a restore can overwrite it even on a full drive."""
+        """Save the record now if it is new or has taken in a note.
+
+        Once it exists, a restore can overwrite it even on a full drive.
+        """
         if not self._sequence:
             self._is_changed = True
-            await self.try_to_save()
+        await self.try_to_save()
 
     async def run(self) -> None:
         """Save each change, and flush for idle writers, until cancelled."""
-        flushes = BackgroundTasks()
-
-        def end_period() -> None:
-            for unit in self._served.values():
-                if unit.stale_hosts.writers:
-                    flushes.start(unit.flush_for_idle_writers())
 
         def retry_s() -> float | None:
             return RETRY_S if self._is_changed else None
 
-        flushes.start(periodically(end_period, PERIOD_S))
-        try:
-            await periodically(self.try_to_save, retry_s, wake=self._save_requested)
-        finally:
-            await flushes.close()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(periodically(self.flush_for_writers, PERIOD_S))
+            tasks.create_task(periodically(self.try_to_save, retry_s, wake=self._save_requested))
+
+    def flush_for_writers(self, *, includes_recent: bool = False) -> None:
+        """Start the flushes after which idle writers are dropped. See `LogicalUnit`."""
+        for unit in self._served.values():
+            if unit.stale_hosts.writers:
+                unit.flush_for_writers(includes_recent=includes_recent)
 
     async def close(self) -> None:
         """Save any remaining change. Call this after the disks have been closed."""
@@ -284,6 +375,13 @@ class HostRecord:
         except (ValidationError, IndexError):
             reason = f'the state document "{DOCUMENT}" has an invalid field'
             log_event(_log, logging.WARNING, "hosts_not_known", reason=reason)
+        self._note = HostNote(state.directory)
+        for seed, causes in self._note.read().items():
+            disk = self.of_disk(seed)
+            disk.causes = causes | disk.causes
+            disk.writers -= causes.keys()
+            disk.recorded_writers -= causes.keys()
+            self._is_changed = True
 
     def _use(self, stored: _Stored) -> None:
         self._given = {
@@ -333,13 +431,34 @@ class HostRecord:
             self._sequence += 1
             self._forget_unused_disks()
             writers = {disk: set(disk.writers) for disk in [*self._disks.values()] if disk.writers}
+            write = partial(self._write, self._state, self._document(), self._stale_hosts())
             try:
-                await run_in_thread(partial(self._state.save_copies, DOCUMENT, self._document()))
+                await run_in_thread(write)
             except (StateError, RuntimeError) as error:  # RuntimeError: no thread is available
                 self._is_changed = True
                 raise StateError(str(error)) from error
             for disk, saved in writers.items():
                 disk.recorded_writers = saved & disk.writers
+
+    def _write(self, state: StateRouter, document: Document, stale: StaleBySeed) -> None:
+        """Save the record, or else note the `stale` hosts. Blocking. Raises StateError."""
+        try:
+            state.save_copies(DOCUMENT, document)
+        except StateError:
+            self._note.write(stale)
+            raise
+        self._note.delete()
+
+    def _stale_hosts(self) -> StaleBySeed:
+        """Return the hosts that must be stale after a restart."""
+        stale = {}
+        for seed, disk in [*self._disks.items()]:
+            causes = dict(disk.causes)
+            if disk.has_failed:
+                causes = dict.fromkeys(disk.writers, Cause.WRITES_LOST) | causes
+            if causes:
+                stale[seed] = causes
+        return stale
 
     def _forget_unused_disks(self) -> None:
         given = _seeds_in({lun_map for maps in self._given.values() for lun_map in maps.values()})
@@ -372,6 +491,11 @@ class HostRecord:
         }
 
 
+def _responding_hosts(unit: LogicalUnit, ping: Ping | None) -> set[str]:
+    responding = (nexus for nexus in unit.attentions.nexuses if ping and ping.has_responded(nexus))
+    return {nexus.initiator_name for nexus in responding if not nexus.is_validator}
+
+
 def _is_recovering(disk: StaleHosts) -> bool:
     return time() < disk.recovery_ends_s
 
@@ -390,6 +514,16 @@ def _stored(disk: StaleHosts) -> Document:
     if _is_recovering(disk):
         stored |= {"recovery_ends_s": disk.recovery_ends_s, "known": [*disk.known]}
     return stored
+
+
+def _with_former_disks(current: _LunMap, known: _LunMap) -> _LunMap:
+    """Return a host's `current` LUN map, plus the other disks that it has `known`."""
+    taken = {_NO_LUN, *(lun for lun, _ in current)}
+    lun_map = current | {(lun, seed) for lun, seed in known if lun not in taken}
+    with_lun = _seeds_in([lun_map])
+    # The limit spares the disks that have only just lost their LUNs.
+    displaced = [seed for _, seed in sorted(known, reverse=True) if seed not in with_lun]
+    return lun_map | {(_NO_LUN, seed) for seed in displaced[:DETACHED_DISKS_MAX]}
 
 
 def _seeds_in(lun_maps: Iterable[_LunMap]) -> set[str]:

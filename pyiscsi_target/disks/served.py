@@ -205,6 +205,7 @@ class ServedDisks:
         records = load_records(self._state)  # load them once, not in `make` for each disk
         self._cache_off_by = {name: record.cache_off_by for name, record in records.items()}
         self._seeds = {name: record.seed for name, record in records.items()}
+        self._detached = {name: record for name, record in records.items() if record.detached}
         self.hosts.load(self._state)
         return identities
 
@@ -281,7 +282,7 @@ class ServedDisks:
         seed = parse_record(name, identity).seed
         if is_of_lost_server and await self.never_served({name: seed}):
             self.hosts.begin_recovery(seed)
-        self.hosts.mark_restored(seed)
+        self.hosts.mark_restored(self.hosts.of_disk(seed))
         await self.hosts.save()
         await run_in_thread(partial(adopt_identity, self._state, name, taken, identity, documents))
 
@@ -318,7 +319,7 @@ class ServedDisks:
         unit.stale_hosts = self.hosts.of_disk(self._seeds.get(name, ""))
         changed = partial(self._request_probe, name)
         backend = backend_of(disk)(name, self._records, self._base_dir, changed, self._backup_with)
-        return ServedDisk(disk, unit, backend, config, self.hosts.try_to_save)
+        return ServedDisk(disk, unit, backend, config, self.hosts, self._detached.get(name))
 
     def add(self, disk: ServedDisk) -> None:
         self.by_name[disk.name], self.units[disk.name] = disk, disk.unit

@@ -51,6 +51,8 @@ class DiskWatch:
         await self._disks.offline.update()
         for disk in self._disks.by_name.values():
             disk.check_space()
+            if disk.is_disconnected:  # find out now whether writes were lost, in case of a kill
+                disk.unit.flush_for_writers(includes_recent=True)
 
     def _interval_s(self) -> float:
         is_filling = any(disk.free_space.runs_low for disk in self._disks.by_name.values())

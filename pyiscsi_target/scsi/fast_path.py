@@ -172,7 +172,9 @@ class FastPath:
             else:
                 durable, outcome = flags == FUA or not lu.mode.write_cache_enabled, b""
                 if not (durable or nexus in lu.stale_hosts.caching):
-                    return None  # the slow path has the host recorded as a writer
+                    if not nexus.writes_through:
+                        return None  # the slow path has the host recorded as a writer
+                    durable = True
                 write_back = lu.tasks.write_back
                 if not (durable or write_back.has_room or write_back.is_exempt(length)):
                     return None  # the slow path queues the write

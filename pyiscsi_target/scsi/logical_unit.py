@@ -229,21 +229,25 @@ class LogicalUnit:
 
         file.watch_dirty_data(self.tasks.write_back.start(flush, drive))
 
-    async def flush_for_idle_writers(self) -> None:
-        """End a period of `stale_hosts`, and flush so that its idle writers can lose nothing."""
-        writes = (task for task in self.tasks.running() if task.row.writes)
-        idle = self.stale_hosts.begin_period(task.nexus.initiator_name for task in writes)
+    def flush_for_writers(self, *, includes_recent: bool = False) -> None:
+        """End a period of `stale_hosts`, and start a flush so that idle writers can lose nothing.
+
+        With `includes_recent`, a writer is idle unless one of its writes is running.
+        """
+        writing = {task.nexus.initiator_name for task in self.tasks.running() if task.row.writes}
+        is_due = self.stale_hosts.begin_period(writing, includes_recent=includes_recent)
 
         async def flush() -> None:
+            self.stale_hosts.begin_flush()
             try:
                 await self.store.flush()
             except StorageError as error:
                 self._store_failed(error, writing=True)
             else:
-                self.stale_hosts.flushed(idle)
+                self.stale_hosts.flushed()
 
-        if idle and self.store.is_ready and not self.stale_hosts.has_failed:
-            await self.tasks.write_back.run_flush(flush)
+        if is_due and self.store.is_ready and not self.stale_hosts.has_failed:
+            self.tasks.write_back.request_flush(flush)
 
     def _store_failed(self, error: StorageError, *, writing: bool) -> None:
         self.monitor.store_failed(error, writing=writing)

@@ -7,7 +7,7 @@ therefore fail with DATA PROTECT, until it starts afresh.
 
 A host that boots reads the partition table before it writes, and one that only reconnects does not.
 That read ends its staleness, but only in a session that can be a fresh start
-(`fresh_start_commands`).
+(`fresh_start_commands`). With open-iscsi, the login itself can show one (`is_fresh_login`).
 
 A server that was recovered from a backup does not know which hosts had its disks. During such a
 disk's *recovery period*, every host is therefore stale when it first gets the disk.
@@ -21,11 +21,11 @@ from collections.abc import Callable, Collection, Iterable
 from enum import StrEnum, auto
 
 from .sense import Asc, ScsiError, SenseKey
-from .task import PART_OF_COPY, CommandInfo, Nexus, Task
+from .task import PART_OF_COPY, VMWARE, CommandInfo, Nexus, Task
 
 # Operation codes and service actions
 _READS = frozenset({(0x08, 0), (0x28, 0), (0xA8, 0), (0x88, 0)})
-_READS_AND_CAPACITY = _READS | {(0x25, 0), (0x9E, 0x10)}
+_READ_CAPACITY = frozenset({(0x25, 0), (0x9E, 0x10)})
 _OPEN_ISCSI_ISID = bytes.fromhex("00023d")
 _ISID_TYPE_MASK, _RANDOM_ISID = 0xC0, 0x80  # RFC 7143 section 11.12.5
 
@@ -38,16 +38,23 @@ class Cause(StrEnum):
     OTHER_DISK = auto()  # the host last saw another disk at this LUN
 
 
+def is_fresh_login(host: str, isid: bytes, login_cmd_sn: int) -> bool:
+    """Return whether open-iscsi is creating a session, and so has no disks from an earlier one."""
+    if host.startswith(VMWARE):  # ESXi has the same ISID, and may restart its CmdSN at a reconnect
+        return False
+    return isid.startswith(_OPEN_ISCSI_ISID) and login_cmd_sn <= 1
+
+
 def fresh_start_commands(isid: bytes, login_cmd_sn: int) -> frozenset[tuple[int, int]]:
     """Return the commands that show a fresh start in a new session. A READ must be of block 0."""
     # open-iscsi continues its CmdSN when it recovers a session, in which LVM and multipath may read
     # block 0 regularly.
     if isid.startswith(_OPEN_ISCSI_ISID) and login_cmd_sn > 1:
         return frozenset()
-    # A program such as QEMU need not read block 0, and libiscsi does not read the capacity when it
+    # QEMU's guest may read block 0 at any time, but libiscsi does not read the capacity when it
     # reconnects. Windows and open-iscsi do, but their ISIDs have other formats.
     if isid[0] & _ISID_TYPE_MASK == _RANDOM_ISID:
-        return _READS_AND_CAPACITY
+        return _READ_CAPACITY
     return _READS
 
 
@@ -59,6 +66,8 @@ class StaleHosts:
 
     __slots__ = (
         "_active",
+        "_flushing",
+        "_idle",
         "_rejected",
         "caching",
         "causes",
@@ -88,6 +97,8 @@ class StaleHosts:
         self.caching: set[Nexus] = set()  # `may_cache` has allowed these in the current period
         self.is_replacing = False  # the content is being replaced, so `write_rejected` is final
         self._active: set[str] = set()  # the writers that have written in the current period
+        self._idle: set[str] = set()  # the writers that the next flush will drop
+        self._flushing: set[str] = set()  # the writers that the running flush will drop
         self._rejected: set[Nexus] = set()
 
     # Commands
@@ -116,9 +127,13 @@ class StaleHosts:
 
     def may_cache(self, nexus: Nexus) -> bool:
         """Note that a host is writing, and return whether its write may stay in the cache."""
+        if nexus.writes_through:
+            return False
         host = nexus.initiator_name
         if self.has_page_cache and not nexus.is_validator:
             self._active.add(host)
+            self._idle.discard(host)
+            self._flushing.discard(host)
             if host not in self.writers:
                 self.writers.add(host)
                 self.on_change()
@@ -184,6 +199,11 @@ class StaleHosts:
         if self.is_replacing:
             self.mark([nexus.initiator_name], Cause.CONTENT_REPLACED, [nexus])
 
+    @property
+    def rejected_hosts(self) -> set[str]:
+        """The hosts that a replacement would make stale even if they respond."""
+        return {nexus.initiator_name for nexus in self._rejected}
+
     def came_online(self, *, is_paused: bool) -> None:
         """Forget the rejected writes. A replacement ends too, unless the disk is still paused."""
         self._rejected.clear()
@@ -196,16 +216,24 @@ class StaleHosts:
         self.has_page_cache = has_page_cache
         self.caching.clear()
 
-    def begin_period(self, writing: Iterable[str]) -> set[str]:
-        """Return the writers that were idle in the last period. `writing` have running writes."""
-        idle = self.writers - self._active
-        self._active = set(writing)
-        self.caching.clear()
-        return idle - self._active
+    def begin_period(self, writing: set[str], *, includes_recent: bool) -> bool:
+        """Return whether a flush is due, because a writer was idle in the last period.
 
-    def flushed(self, idle: set[str]) -> None:
-        """Drop the `idle` writers after a flush, except those that have written meanwhile."""
-        self.drop_writers(idle - self._active)
+        `writing` have running writes. With `includes_recent`, all other writers count as idle.
+        """
+        self._idle = self.writers - writing
+        if not includes_recent:
+            self._idle -= self._active
+        self._active = writing
+        self.caching.clear()
+        return bool(self._idle)
+
+    def begin_flush(self) -> None:
+        self._flushing = set(self._idle)
+
+    def flushed(self) -> None:
+        """Drop the writers that were idle when the flush began, and have not written since."""
+        self.drop_writers(self._flushing)
 
     def drop_writers(self, hosts: Iterable[str]) -> None:
         if dropped := self.writers.intersection(hosts):

@@ -12,6 +12,11 @@ from ..util.memory import page_aligned
 Buffer = bytes | bytearray | memoryview
 _LARGE_BYTES = 256 * 1024
 
+VMWARE = "iqn.1998-01.com.vmware:"  # the prefix of ESXi's default initiator names
+# ESXi never flushes, because it expects an acknowledged write to be durable. VirtualBox does not
+# repeat a flush that it is asked to retry.
+_WRITTEN_THROUGH = (VMWARE, "iqn.2009-08.com.sun.virtualbox.initiator")
+
 
 class Status(IntEnum):
     """SAM-6 table 36, status codes."""
@@ -145,6 +150,7 @@ class Nexus:
         "target_port_name",
         "transport",
         "waited_s",
+        "writes_through",
     )
 
     def __init__(
@@ -156,6 +162,8 @@ class Nexus:
         luns: Mapping[int, object],
     ) -> None:
         self.initiator_name = intern(initiator_name)  # one object for all sessions of a host
+        # Whether all of its writes must be durable, as if they had FUA
+        self.writes_through = initiator_name.startswith(_WRITTEN_THROUGH)
         self.initiator_port_name = initiator_port_name  # iqn...,i,0x<isid>
         self.target_port_name = target_port_name
         self.relative_target_port = relative_target_port

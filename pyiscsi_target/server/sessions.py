@@ -15,7 +15,7 @@ from ..iscsi.constants import LoginStatus
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginResult
 from ..iscsi.target.session import TargetSession
 from ..scsi.logical_unit import MappedNexus
-from ..scsi.stale_hosts import fresh_start_commands
+from ..scsi.stale_hosts import fresh_start_commands, is_fresh_login
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Task
 from .access.acl import Source
@@ -263,15 +263,17 @@ class SessionRegistry:
         session.nexus.transport = session
         session.nexus.is_validator = session.connection.peer.is_validator
         if not session.nexus.is_validator:
-            commands = fresh_start_commands(login_result.isid, login_result.cmd_sn)
-            session.nexus.fresh_start_commands = commands
-            self.hosts.logged_in(session.nexus, name, self._may_get(name, session.nexus))
+            isid, cmd_sn = login_result.isid, login_result.cmd_sn
+            session.nexus.fresh_start_commands = fresh_start_commands(isid, cmd_sn)
+            is_fresh = is_fresh_login(login_result.initiator_name, isid, cmd_sn)
+            may_get = self._may_get(name, session.nexus)
+            self.hosts.logged_in(session.nexus, name, may_get, is_fresh=is_fresh)
         session.device.attach(session.nexus)
 
     def luns_changed(self, nexus: MappedNexus, target: str) -> None:
         """Remember the LUNs that a reload has given to a session that stays open."""
         if not nexus.is_validator:
-            self.hosts.remember_luns(nexus, target, self._may_get(target, nexus))
+            self.hosts.luns_changed(nexus, target, self._may_get(target, nexus))
 
     def _may_get(self, target: str, nexus: MappedNexus) -> MayGet:
         return partial(self.running.targets.may_get, target, nexus.initiator_name)

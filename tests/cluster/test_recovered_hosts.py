@@ -7,7 +7,7 @@ import pytest
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import host_record
 from tests.support.frontends.commands import succeeds
-from tests.support.scenarios.stale_hosts import DISKS, NODE, OTHER, Lab, read, write
+from tests.support.scenarios.stale_hosts import DISKS, LINUX, NODE, OTHER, RANDOM, Lab, read, write
 from tests.support.servers.live import config_of
 
 
@@ -78,6 +78,16 @@ async def test_host_is_not_stale_again_after_a_logout_and_a_restart(lab, cure):
     async with lab.serving():
         assert await write(await lab.connect())
         assert not await write(await lab.connect(OTHER))
+
+
+async def test_fresh_login_of_linux_counts_but_a_read_by_the_guest_of_qemu_does_not(lab):
+    await recover(lab)
+    async with lab.serving():
+        await lab.leave(await lab.connect(isid=LINUX))
+        assert await write(await lab.connect(isid=LINUX, cmd_sn=9))
+        guest = await lab.connect(OTHER, RANDOM)
+        await read(guest, 0)
+        assert not await write(guest)
 
 
 async def test_connected_host_is_stale_when_it_gets_the_disk_later(lab):

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import shlex
+from contextlib import ExitStack
 
 import pytest
 
@@ -11,7 +12,9 @@ from pyiscsi_target.client import CommandFailed, cdbs
 from pyiscsi_target.client.reservations import Reservations
 from pyiscsi_target.disks import host_record, ping
 from pyiscsi_target.disks.host_record import DOCUMENT
+from pyiscsi_target.scsi.fast_path import FastPath
 from pyiscsi_target.scsi.reservations import ReservationType
+from pyiscsi_target.scsi.scheduling.drive_estimate import DriveEstimate
 from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.state.store import StateError, StateStore
@@ -31,9 +34,12 @@ from tests.support.scenarios.stale_hosts import (
     read,
     write,
 )
-from tests.support.servers.live import MIB
+from tests.support.servers.live import MIB, config_of
 from tests.support.servers.server import TARGET
 from tests.support.storage.vhdx_disks import child_of_full_image, kill_after_writes
+
+ESXI = "iqn.1998-01.com.vmware:esx1-4f2a"
+VIRTUALBOX = "iqn.2009-08.com.sun.virtualbox.initiator"
 
 
 @pytest.fixture
@@ -73,11 +79,12 @@ async def test_writer_that_stays_up_through_a_power_failure_is_refused_on_that_d
         (WINDOWS, 1, "block 1", False),
         (WINDOWS, 1, "capacity", False),
         (WINDOWS, 1, "block 0 of another disk", False),
-        (LINUX, 0, "block 0", True),
-        (LINUX, 0, "capacity", False),
+        (LINUX, 0, "nothing", True),
+        (LINUX, 1, "nothing", True),
+        (LINUX, 2, "capacity", False),
         (LINUX, 2, "block 0", False),
         (RANDOM, 7, "capacity", True),
-        (RANDOM, 7, "nothing", False),
+        (RANDOM, 7, "block 0", False),
         (RANDOM, 7, "write, capacity", False),
         (WINDOWS, 1, "write, block 0", False),
     ],
@@ -96,6 +103,60 @@ async def test_only_a_fresh_start_ends_the_staleness(lab, isid, cmd_sn, command,
     lab.boot_id = "third"
     async with lab.serving():
         assert await write(await lab.connect()) == is_fresh
+
+
+async def test_rebooted_linux_node_is_not_refused_if_its_disk_was_missing_at_its_login(lab):
+    await lab.lose_power()
+    image, away = lab.directory / "data.img", lab.directory / "away"
+    image.rename(away)
+    async with lab.serving() as live:
+        live.allowed_error = "disk_not_ready"
+        node = await live.connect()
+        await node.log_in(initiator=NODE, isid=LINUX)
+    away.rename(image)
+    async with lab.serving():
+        assert await write(await lab.connect(isid=LINUX, cmd_sn=9))
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+async def test_rebooted_linux_node_is_not_refused_on_a_disk_that_was_unmapped(lab, is_recovered):
+    await lab.lose_power()
+    async with lab.serving():
+        await lab.run("disk unmap data")
+        await lab.leave(await lab.connect(isid=LINUX, cmd_sn=9))
+        node = await lab.connect(isid=LINUX)
+        if is_recovered:
+            await lab.leave(node)
+            node = await lab.connect(isid=LINUX, cmd_sn=9)
+        await lab.run("disk map data")
+        assert await write(await node.ready())
+
+
+async def test_read_still_counts_in_a_session_that_linux_has_created(lab):
+    async with lab.serving():
+        node = await lab.connect(isid=LINUX)
+        lab.unit().stale_hosts.mark([NODE], Cause.OTHER_DISK)
+        await read(node, 0)
+        assert await write(node)
+
+
+async def test_fresh_login_ends_the_staleness_only_on_its_target(lab):
+    second = f"{TARGET}-2"
+    targets = {TARGET: {"luns": {0: "data"}}, second: {"luns": {0: "logs"}}}
+    lab.config = config_of(lab.directory, disks=DISKS, targets=targets)
+    await lab.lose_power()
+    async with lab.serving() as live:
+        await live.log_in(second, initiator=NODE, isid=LINUX)
+        assert not await write(await lab.connect(isid=LINUX, cmd_sn=9))
+
+
+async def test_reconnect_of_esxi_is_no_fresh_login(lab):
+    async with lab.serving() as live:
+        live.make_stale(ESXI)
+        assert not await write(await lab.connect(ESXI, LINUX))
+        rebooted = await lab.connect(ESXI, LINUX)
+        await read(rebooted, 0)
+        assert await write(rebooted)
 
 
 async def test_read_that_a_reservation_forbids_is_a_fresh_start(lab):
@@ -237,9 +298,88 @@ async def test_writes_are_written_through_until_the_record_is_saved(lab, monkeyp
         saved = lab.stored()
         for _ in range(3):
             assert await write(node)
-            await lab.unit().flush_for_idle_writers()
+            lab.unit().flush_for_writers()
         await lab.hosts.save()
         assert (len(syncs), lab.stored()) == (3, saved)
+
+
+@pytest.mark.parametrize("host", [ESXI, VIRTUALBOX])
+async def test_host_that_does_not_flush_is_written_through_and_never_stale(lab, monkeypatch, host):
+    submitted, submit = [], FastPath._submit
+
+    def record(*arguments):
+        submitted.append(arguments[-1])  # whether the write is durable
+        return submit(*arguments)
+
+    async with lab.serving(is_killed=True):
+        syncs, node = count_syncs(lab, monkeypatch), await lab.connect(host)
+        monkeypatch.setattr(FastPath, "_submit", record)
+        monkeypatch.setattr(lab.unit().store, "submit_write", lambda *_: False)
+        for _ in range(2):
+            await node.command(cdbs.write_16(8, 1), data=BLOCK, immediate_bytes=512)
+            await lab.hosts.save()
+        assert submitted == [True, True]
+        compare_and_write = bytes.fromhex("89 00 0000000000000008 000000 01 00 00")
+        assert is_allowed(await node.command(compare_and_write, data=BLOCK * 2))
+        await node.command(bytes.fromhex("41 00 00000008 00 0001 00"), data=BLOCK)  # WRITE SAME
+        assert syncs == ["write", "write", "write", "flush"]
+    lab.boot_id = "second"
+    async with lab.serving():
+        assert await write(await lab.connect(host))
+
+
+async def test_stop_drops_the_writers_before_it_waits_for_a_saved_node(lab, monkeypatch):
+    async with lab.serving() as live:
+        node = await lab.connect()
+        await live.record_writers()
+        syncs = count_syncs(lab, monkeypatch)
+        assert await write(node)
+        stopping = asyncio.create_task(live.drain())
+        await live.until(lambda: not lab.stored()["disks"])
+        assert (syncs, lab.unit().hosts) == (["flush"], {NODE})
+    await stopping
+
+
+@pytest.mark.parametrize("obstacle", ["other flushes", "pause"])
+async def test_flush_for_an_idle_writer_waits_for_its_turn(lab, monkeypatch, obstacle):
+    async with lab.serving() as live:
+        assert await write(await lab.connect())
+        unit = lab.unit()
+        with monkeypatch.context() as busy, ExitStack() as stack:
+            if obstacle == "pause":
+                stack.enter_context(unit.tasks.paused())
+            else:  # as during a copy, each background flush is followed by the next
+                busy.setattr(DriveEstimate, "is_full", lambda _: True)
+                unit.tasks.write_back.set_paused(False)
+            for _ in range(2):
+                unit.flush_for_writers()
+            stack.close()
+            await live.until(lambda: not unit.stale_hosts.writers)
+
+
+async def test_host_that_writes_during_a_slow_flush_stays_a_writer(lab, monkeypatch):
+    async with lab.serving() as live:
+        node, unit = await lab.connect(), lab.unit()
+        await live.record_writers()
+        flushes = asyncio.Queue()
+
+        async def flush():
+            flushes.put_nowait(done := asyncio.Event())
+            await done.wait()
+
+        with monkeypatch.context() as slow:
+            slow.setattr(live.hold("data", held_from=MIB), "flush", flush)
+            unit.flush_for_writers(includes_recent=True)
+            first = await flushes.get()
+            assert await write(node)
+            for _ in range(2):
+                unit.flush_for_writers()
+            first.set()
+            second = await flushes.get()
+            writers = set(unit.stale_hosts.writers)
+            second.set()
+        assert writers == {NODE}
+        await live.until(lambda: not unit.stale_hosts.writers)
 
 
 async def test_idle_writer_is_flushed_and_so_survives_a_power_failure(lab, monkeypatch):
@@ -260,7 +400,7 @@ async def test_host_with_a_running_write_stays_a_writer(lab):
         writing = asyncio.create_task(write(node))
         await store.begun.get()
         for _ in range(3):
-            await lab.unit().flush_for_idle_writers()
+            lab.unit().flush_for_writers()
             await lab.unit().tasks.write_back.wait_until_idle()
         assert lab.unit().stale_hosts.writers == {NODE}
         store.gate.set()
@@ -283,6 +423,19 @@ async def test_writer_is_stale_after_a_failed_sync(lab, ending):
             assert not await write(node)
     async with lab.serving():
         assert not await write(await lab.connect())
+
+
+async def test_linux_node_that_reboots_before_a_failed_disk_is_reopened_is_not_stale(lab):
+    async with lab.serving() as live:
+        live.allowed_error = "disk_"
+        node = await lab.connect(isid=LINUX)
+        assert await write(node)
+        lab.unit().store.file.durability.fail_from_now_on(OSError(errno.EIO, "Input/output error"))
+        assert (await node.command(cdbs.synchronize_cache_10())).status
+        await lab.leave(node)
+        node = await lab.connect(isid=LINUX)
+        await lab.reload("--force")
+        assert await write(await node.ready())
 
 
 @pytest.mark.slow
@@ -318,6 +471,17 @@ async def save_disks(lab, kind):
         await succeeds("backup", lab.file, lab.directory / "backups")
 
 
+async def restore_naming_only_node(lab, restore):
+    """Run a restore, whose preview and result must name NODE as the only stale host."""
+    preview = await lab.run(f"{restore} --dry-run")
+    sessions = [text for change in preview["changes"] for text in change["sessions"]]
+    (stale,) = (text for text in sessions if "stale" in text)
+    assert stale.startswith(f'{NODE} will be stale, and cannot write to disk "data" ')
+    result = await succeeds(*restore.split(), "--config", lab.file)
+    assert f"{NODE} is stale" in result.output
+    assert OTHER not in result.output
+
+
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize("kind", RESTORES)
 async def test_host_that_was_away_during_a_restore_is_refused(lab, kind, is_running):
@@ -330,11 +494,11 @@ async def test_host_that_was_away_during_a_restore_is_refused(lab, kind, is_runn
     if "deleted" in kind:
         (lab.directory / "data.img").unlink()
     if not is_running:
-        await lab.run(restore)
+        await restore_naming_only_node(lab, restore)
     async with lab.serving() as live:
         live.allowed_error = "disk_not_ready"
         if is_running:
-            await lab.run(restore)
+            await restore_naming_only_node(lab, restore)
         assert NODE in str(lab.stored()["disks"])
         node = await lab.connect()
         assert not lab.alerts()
@@ -342,20 +506,9 @@ async def test_host_that_was_away_during_a_restore_is_refused(lab, kind, is_runn
         assert await write(await lab.connect(OTHER))
         (alert,) = lab.alerts()
         assert (alert["kind"], alert["initiator"], alert["disk"]) == ("host_stale", NODE, "data")
+        assert "stop and start the virtual machine" in str(alert)
         await succeeds(*shlex.split(alert["command"])[1:])
         assert await write(node)
-
-
-@pytest.mark.slow
-async def test_host_that_knew_a_deleted_disk_is_stale_when_it_is_restored(lab):
-    lab.configure({"data": DISKS["data"]})
-    async with lab.serving():
-        await save_disks(lab, "backup")
-        await lab.leave(await lab.connect())
-        await lab.run("disk detach data")
-        (lab.directory / "data.img").unlink()
-        await lab.run(RESTORES["backup"].format(lab.directory))
-        assert not await write(await lab.connect())
 
 
 @pytest.mark.parametrize("kind", ["snapshot", "backup", "file"])
@@ -376,7 +529,7 @@ async def test_forced_replacement_spares_only_the_hosts_that_answer_a_ping(lab, 
             await lab.reload("--force")
         else:
             await save_disks(lab, kind)
-            await lab.run(f"{RESTORES[kind].format(lab.directory)} --force")
+            await restore_naming_only_node(lab, f"{RESTORES[kind].format(lab.directory)} --force")
         assert list(lab.unit().stale_hosts.causes) == [NODE]
         assert NODE in str(lab.stored()["disks"])
 
@@ -424,7 +577,8 @@ async def test_restore_with_reservations_lets_every_host_write(lab):
         await lab.leave(await lab.connect())
         await lab.run(RESTORES["snapshot"])
         await lab.leave(await lab.connect(OTHER))
-        await lab.run(f"{RESTORES['snapshot']} --with-reservations")
+        reset = f"{RESTORES['snapshot']} --with-reservations"
+        assert NODE not in str([await lab.run(f"{reset} --dry-run"), await lab.run(reset)])
         assert not lab.stored()["disks"]
         assert await write(await lab.connect())
         assert await write(await lab.connect(OTHER))
@@ -451,10 +605,10 @@ async def test_host_is_stale_where_it_finds_another_disk(lab, is_connected):
         assert "another disk" in lab.alerts()[0]["text"]
 
 
-async def test_lun_that_a_host_saw_empty_is_free_and_a_renamed_disk_is_the_same(lab):
+async def test_lun_that_a_host_never_had_is_free_and_a_renamed_disk_is_the_same(lab):
     async with lab.serving():
+        await lab.run("disk detach logs")
         await lab.connect()
-        await lab.run("disk detach logs --force")
     await lab.run("disk rename data renamed")
     lab.configure({"renamed": DISKS["data"], "new": {"path": "new.img", "size": MIB}})
     async with lab.serving():
@@ -500,6 +654,25 @@ async def test_host_without_a_usable_record_is_never_stale(lab, document):
         assert await write(await lab.connect())
         await lab.hosts.save()
     assert NODE in dict(lab.stored()["given"])
+
+
+async def test_record_without_the_newer_keys_keeps_its_hosts_and_their_luns(lab):
+    async with lab.serving():
+        data, logs = (lab.unit(name).stale_hosts.seed for name in DISKS)
+    disk = {"stale": {}, "refused": [], "writers": [NODE], "has_failed": False}
+    lab.store(
+        {
+            "sequence": 7,
+            "boot_id": "earlier",
+            "lun_maps": [[[0, data], [1, logs], [2, "detached"]]],
+            "given": [[NODE, {TARGET: 0}]],
+            "disks": {data: disk},
+        }
+    )
+    async with lab.serving():
+        node = await lab.connect()
+        assert (await write(node), await write(node, lun=1)) == (False, True)
+        assert (await lab.run("disk add new 1MiB --dry-run"))["lun"] == 3
 
 
 async def test_record_keeps_only_the_latest_detached_disks(lab, monkeypatch):

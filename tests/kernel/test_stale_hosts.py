@@ -8,9 +8,9 @@ import pytest
 from pyiscsi_target.disks.host_record import DOCUMENT
 from pyiscsi_target.state.store import StateStore
 from tests.kernel.administration import command
-from tests.kernel.guest import LINUX, TEST_TIMEOUT_S, booted, resumed
+from tests.kernel.guest import BOOT_TIMEOUT_S, LINUX, TEST_TIMEOUT_S, booted, resumed
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to
-from tests.support.servers.server import Setup, events, serving, wait_for_host_record
+from tests.support.servers.server import TARGET, Setup, events, serving, wait_for_host_record
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
@@ -90,6 +90,54 @@ def test_host_that_loses_power_with_the_server_notices_nothing(tmp_path):
         lose_power(guest, server, tmp_path)
     with serving(RAW_SETUP, tmp_path) as server:
         require_usable_after_reboot(server, tmp_path)
+
+
+@pytest.mark.exhaustive
+def test_rebooted_host_can_write_although_its_session_was_recovered_before_a_read(tmp_path):
+    with serving(RAW_SETUP, tmp_path) as server, booted(tmp_path / "node", LINUX) as guest:
+        guest.connect(server.portal)
+        log_in(guest)
+        mount_new_file_system(guest, disk(guest))
+        lose_power(guest, server, tmp_path)
+    image, unmounted = tmp_path / "data.img", tmp_path / "unmounted"
+    image.rename(unmounted)
+    with booted(tmp_path / "rebooted", LINUX) as guest:
+        with serving(RAW_SETUP, tmp_path) as server:
+            guest.connect(server.portal)
+            log_in(guest)
+            device = disk(guest)
+            guest.disconnect()
+            server.process.kill()
+        unmounted.rename(image)
+        with serving(RAW_SETUP, tmp_path) as server:
+            guest.connect(server.portal)
+            server.process.wait_for_line("login", timeout_s=BOOT_TIMEOUT_S)
+            guest.run(f"sg_turs {device}; iscsiadm -m session -R && udevadm settle")
+            require_usable(guest, device)
+            server.process.kill()
+
+
+@pytest.mark.exhaustive
+def test_guest_on_the_initiator_of_qemu_is_refused_until_qemu_restarts(tmp_path):
+    def booted_on(server, name):
+        drive = f"file=iscsi://{server.portal}/{TARGET}/0,format=raw,if=virtio,cache=none"
+        options = ["-iscsi", f"initiator-name={LINUX}", "-drive", f"{drive},werror=report"]
+        return booted(tmp_path / name, LINUX, options=options)
+
+    with contextlib.ExitStack() as first_start:
+        with serving(RAW_SETUP, tmp_path) as server:
+            guest = first_start.enter_context(booted_on(server, "node"))
+            mount_new_file_system(guest, "/dev/vdb")
+            lose_power(guest, server, tmp_path)
+        with serving(dataclasses.replace(RAW_SETUP, portals=[server.portal]), tmp_path) as server:
+            guest.run("dd if=/dev/vdb of=/dev/null count=1 iflag=direct")  # as `vgs` does
+            _, output = guest.start("sync --data /mnt/file").wait(check=False)
+            assert "Input/output error" in output
+            require_write_error(guest, tmp_path)
+            guest.console.kill()  # a logout would end the staleness too
+            first_start.close()
+            with booted_on(server, "restarted") as guest:
+                require_usable(guest, "/dev/vdb")
 
 
 @pytest.mark.exhaustive

@@ -34,12 +34,12 @@ COPY_FAILED = SenseKey.COPY_ABORTED, Asc.THIRD_PARTY_DEVICE_FAILURE
 class Host:
     """A new session with a source that begins with NEW, and a destination that begins with OLD."""
 
-    def __init__(self):
+    def __init__(self, name="iqn.2026-11.lab.example:node1"):
         self.disks = [make_named_disk(number, DiskSettings(odx=True)) for number in (1, 2)]
         self.source, self.destination = self.disks
         for lu, data in zip(self.disks, (NEW, OLD), strict=True):
             store_of(lu).content[: len(data)] = data
-        self.nexus = make_nexus()
+        self.nexus = make_nexus(name)
         self.nexus.luns = dict(enumerate(self.disks))
         self.nexus.fresh_start_commands = fresh_start_commands(ISID, 1)
         self.name = self.nexus.initiator_name
@@ -102,16 +102,26 @@ async def test_copy_from_block_0_succeeds_but_is_no_fresh_start(copy):
     assert not host.source.stale_hosts.causes
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        Host.unmap,
-        Host.copy_at_source,
-        Host.copy_at_destination,
-        Host.copy_with_token,
-        Host.write_zero_token,
-    ],
-)
+CHANGES = [
+    Host.unmap,
+    Host.copy_at_source,
+    Host.copy_at_destination,
+    Host.copy_with_token,
+    Host.write_zero_token,
+]
+
+
+@pytest.mark.parametrize("change", CHANGES)
+async def test_change_by_esxi_is_always_flushed(change):
+    host = Host("iqn.1998-01.com.vmware:esx1")
+    store, hosts = store_of(host.destination), host.destination.stale_hosts
+    hosts.opened(has_page_cache=True)
+    hosts.recorded_writers.add(host.name)  # as an earlier release may have left it
+    data_of(await change(host))
+    assert (store.log[-1][0], hosts.writers) == ("flush", set())
+
+
+@pytest.mark.parametrize("change", CHANGES)
 async def test_change_is_flushed_until_its_host_is_recorded_as_a_writer(change):
     host = Host()
     for lu in host.disks:

@@ -8,20 +8,16 @@ every version follow those links.
 Nothing is moved in a container, where the home directory is neither persistent nor shared.
 """
 
-import hashlib
 import logging
 import os
-import stat
-import sys
 import tempfile
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from ...log import log_event
 from ...server.local_addresses import in_container
 from ...util.files import remove
-from ...util.permissions import make_private_directory
+from ...util.user_directory import is_private, make_user_directory, user_directories
 
 SOCKET_NAME = "control"  # in the state directory: the socket, a link to it, or an empty file
 
@@ -48,7 +44,7 @@ def choose_folder(state_dir: Path) -> Path:
     remove(entry, missing_ok=True)
     if _supports_permissions(state_dir):
         return state_dir
-    folder = _home_folder(state_dir)
+    folder = None if in_container() else make_user_directory(user_directories(state_dir))
     if folder is None:
         log_event(
             _log,
@@ -74,44 +70,13 @@ def link(entry: Path, file: Path) -> None:
 
 def _supports_permissions(state_dir: Path) -> bool:
     """Return whether files in the directory can be restricted to their owner."""
-    if _is_private(state_dir):
+    if is_private(state_dir):
         return True
     try:
         probe = Path(tempfile.mkdtemp(prefix=".private-", dir=state_dir))
     except OSError:  # such as a full disk, which reveals nothing about permissions
         return True
     try:
-        return _is_private(probe)
+        return is_private(probe)
     finally:
         probe.rmdir()
-
-
-def _is_private(folder: Path) -> bool:
-    status = folder.stat()
-    return not stat.S_IMODE(status.st_mode) & 0o077
-
-
-def _home_folder(state_dir: Path) -> Path | None:
-    """Return a private per-user directory for this state directory, or None if there is none."""
-    if in_container():
-        return None
-    name = hashlib.sha256(os.path.realpath(state_dir).encode()).hexdigest()[:16]
-    for home in _homes():
-        folder = home / "pyiscsi-target" / name
-        with suppress(OSError):
-            make_private_directory(folder, parents=True, exist_ok=True)
-            if _is_private(folder) and folder.stat().st_uid == os.geteuid():
-                return folder
-    return None
-
-
-def _homes() -> Iterator[Path]:
-    """Yield the base directories for state: the service's (systemd.exec(5)), then the user's."""
-    for variable in ("STATE_DIRECTORY", "XDG_STATE_HOME"):
-        if path := os.environ.get(variable, "").partition(":")[0]:
-            yield Path(path)
-    if sys.platform != "win32":
-        import pwd
-
-        with suppress(KeyError):  # the user has no passwd entry
-            yield Path(pwd.getpwuid(os.geteuid()).pw_dir, ".local", "state")

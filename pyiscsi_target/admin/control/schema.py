@@ -180,7 +180,7 @@ class SessionReport(Activity):
     """the initiator name and ISID"""
     target: str
     known_luns: list[LunReport]
-    """the LUNs that this session has or had; they are not reused for other disks while it lasts"""
+    """the LUNs that this session has or had"""
     started: str
     address: str
     """the initiator's address and port"""

@@ -27,8 +27,10 @@ from ..control.requests import (
     AcceptDeviceRequest,
     AdoptIdentityRequest,
     ClearLostRequest,
+    DiskHostsRequest,
     DiskRequest,
     InitiatorChangeRequest,
+    KnownLunsRequest,
     ReleaseNameRequest,
     Request,
     ResizeRequest,
@@ -50,7 +52,22 @@ def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[s
         """List the recently denied logins, newest last."""
         return {"refused_logins": [asdict(login) for login in denied_logins]}
 
+    async def known_luns(request: KnownLunsRequest) -> Json:
+        """List the LUNs of a `target` at which a host expects a disk, each with the disk's seed."""
+        return {"luns": disks.hosts.known_luns(request.target)}
+
+    async def disk_hosts(request: DiskHostsRequest) -> Json:
+        """Report the `DiskHosts` of each of the `seeds`, in their order."""
+        ping = None
+        if request.pings:
+            units = disks.units.values()
+            names = [unit.name for unit in units if unit.stale_hosts.seed in request.seeds]
+            ping = await disks.ping(names)
+        return {"hosts": [disks.hosts.hosts_of(seed, ping) for seed in request.seeds]}
+
     return {
+        "disk_hosts": disk_hosts,
+        "known_luns": known_luns,
         "refused_logins": refused_logins,
         **disk_requests(disks),
     }

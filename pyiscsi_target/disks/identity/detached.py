@@ -114,6 +114,17 @@ def is_same_file(stored: ImageRecord | None, now: ImageRecord) -> bool:
     return stored.file == now.file and has_same_path(stored, now)
 
 
+def has_changed_while_detached(record: IdentityRecord, image: Path, state_dir: Path) -> bool:
+    """Return whether a detached disk's `image` is another file or has been modified. Blocking."""
+    stored, detached = record.last_image, record.detached
+    if detached is None or stored.file is None or stored.is_block_device:
+        return False
+    now = mark_image(str(image), state_dir)
+    if now.file is None or _was_copied_along(stored, now):
+        return False
+    return now.file != stored.file or detached.modified_ns not in (None, _modified_ns(image))
+
+
 def _was_copied_along(stored: ImageRecord, now: ImageRecord) -> bool:
     """Return whether the state directory is a copy, and the image was copied with it."""
     if stored.state in (None, now.state) or now.file in (None, stored.file):

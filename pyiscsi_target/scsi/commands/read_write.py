@@ -234,7 +234,8 @@ def cached_bytes(lu: LogicalUnit, task: Task) -> int:
 def is_durable(lu: LogicalUnit, task: Task, fua: int = 0) -> bool:
     """Return whether a write must reach the medium before its response.
 
-    It must with FUA=1 or WCE=0, and until its host has been recorded as a writer.
+    It must with FUA=1 or WCE=0, if its host does not flush, and until its host has been recorded as
+    a writer.
     """
     return bool(fua) or not (lu.mode.write_cache_enabled and lu.stale_hosts.may_cache(task.nexus))
 

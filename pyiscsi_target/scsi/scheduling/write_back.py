@@ -32,6 +32,7 @@ class WriteBack:
         self._reserved_bytes = 0
         self._estimate: DriveEstimate | None = None  # None while nothing is limited
         self._flush: Flush
+        self._requested: Flush | None = None  # takes the place of the next background flush
         self._background: asyncio.Task[None] | None = None
         self._is_paused = False
         self._waiting = RoundRobinQueue()
@@ -45,7 +46,7 @@ class WriteBack:
 
     async def stop(self) -> None:
         """End the limit, and wait until the file can be closed."""
-        self._estimate = None
+        self._estimate = self._requested = None
         self._update()
         await self.wait_until_idle()
 
@@ -59,10 +60,11 @@ class WriteBack:
         if self._background is not None:
             await asyncio.wait([self._background])
 
-    async def run_flush(self, flush: Flush) -> None:
-        """Start `flush` as the next background flush, unless the disk is paused or closed."""
-        await self.wait_until_idle()
-        self._start_flush(flush)
+    def request_flush(self, flush: Flush) -> None:
+        """Run `flush`, which must sync the file, as the next background flush of an open disk."""
+        if self._estimate is not None:
+            self._requested = flush
+            self._update()
 
     def try_acquire(self, task: Task, length_bytes: int) -> bool:
         """Reserve room if that requires no waiting. Return whether the task may write."""
@@ -96,16 +98,18 @@ class WriteBack:
 
     def _update(self) -> None:
         """Start a flush if one is due, and admit as many waiting tasks as there is room for."""
-        if self._estimate is not None and self._estimate.is_full():
-            self._start_flush(self._flush)
+        if self._estimate is not None and (self._requested or self._estimate.is_full()):
+            self._start_flush(self._estimate)
         self._update_room()
         while self.has_room and self._waiting.waiters:
             self.try_acquire(*self._waiting.next())
 
-    def _start_flush(self, flush: Flush) -> None:
-        if self._estimate is not None and not (self._background or self._is_paused):
+    def _start_flush(self, estimate: DriveEstimate) -> None:
+        if not (self._background or self._is_paused):
+            flush = self._requested or self._flush
+            self._requested = None
             self.flushing_since_s = monotonic()
-            self._background = asyncio.create_task(self._flush_in_background(flush, self._estimate))
+            self._background = asyncio.create_task(self._flush_in_background(flush, estimate))
 
     async def _flush_in_background(self, flush: Flush, estimate: DriveEstimate) -> None:
         full_batch = estimate.batch if estimate.is_full() else None

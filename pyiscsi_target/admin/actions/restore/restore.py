@@ -25,6 +25,7 @@ from ..backups.twins import require_unambiguous
 from ..backups.web_backups import is_permitted, require_permitted_backup
 from ..configs import require_disk
 from ..context import ActionContext, Outcome
+from ..disks.stale_hosts import with_stale_hosts
 from ..disks.together import Alone, repeated, split_refusal
 from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .identity_match import IdentityMatch
@@ -33,7 +34,7 @@ from .recovery_plan import damaged_option
 from .restore_existing import check_existing, plan_existing, preview_existing
 from .restore_new_disk import restore_copy, restore_deleted
 from .restore_sources import Source, Sources, folder_named
-from .restore_writing import RestoredDisk, write_all
+from .restore_writing import RestoredDisk, RestorePlan, write_all
 
 
 class RestoreDisk(Action):
@@ -215,11 +216,30 @@ class RestoreDisk(Action):
                 )
             outcomes = [preview_existing(plan) for plan in plans]
             outcomes += add_deleted()
-            return _combined(outcomes)
+        else:
+            again = self.model_dump(include={"alone", "damaged"}, exclude_defaults=True)
+            names = [source.name for source in chosen]
+            again = {"folder": str(backup.path), "disk": names, **again}
+            outcomes = write_all(plans, again, add_deleted)
+        return self._with_stale_hosts(context, _combined(outcomes), plans, deleted)
 
-        again = self.model_dump(include={"alone", "damaged"}, exclude_defaults=True)
-        again = {"folder": str(backup.path), "disk": [source.name for source in chosen], **again}
-        return _combined(write_all(plans, again, add_deleted))
+    def _with_stale_hosts(
+        self,
+        context: ActionContext,
+        outcome: Outcome,
+        plans: Sequence[RestorePlan],
+        deleted: Sequence[Source],
+    ) -> Outcome:
+        copies = {source.name: source.copy for source in deleted}
+        copies |= {plan.disk.name: plan.copy for plan in plans if plan.adoption is not None}
+        return with_stale_hosts(
+            outcome,
+            context,
+            context.load(),
+            [plan.disk.name for plan in plans],
+            is_forced=self.force or self.connected,
+            adopted=[(name, copy.seed) for name, copy in copies.items() if copy.seed],
+        )
 
     def _choose_backup(self, context: ActionContext, sources: Sources) -> Backup:
         """Return the newest backup that has any of the disks. Raises ExpectedError if it is unfit.

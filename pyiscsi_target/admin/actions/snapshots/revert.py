@@ -29,6 +29,7 @@ from ..disks.snapshot_selection import (
     images_with_snapshots,
     snapshot_sets,
 )
+from ..disks.stale_hosts import with_stale_hosts
 from ..disks.together import Alone, split_refusal, warn_if_incomplete
 from .action import SnapshotAction
 
@@ -94,6 +95,13 @@ class RevertToSnapshot(SnapshotAction):
                 disks = describe_disks(sorted(group))
                 return f'The snapshots "{self.snapshot}" of {disks} were not created together.'
         return None
+
+    def run(self, context: ActionContext) -> Outcome:
+        outcome = super().run(context)
+        if self.with_reservations or isinstance(context, ImageFiles):
+            return outcome
+        disks = outcome.result["disks"]
+        return with_stale_hosts(outcome, context, context.load(), disks, is_forced=self.force)
 
     def run_after_silent_sessions(
         self, context: ActionContext, announce: Callable[[str], None]

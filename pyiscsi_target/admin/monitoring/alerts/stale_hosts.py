@@ -15,8 +15,9 @@ _CAUSES = {
     Cause.OTHER_DISK: "it last saw another disk at that LUN",
 }
 _CURE = (
-    "Restart the host, or unmount the disk, log out and in again, and check its file systems. Only"
-    " if the host has nothing cached from the disk, you can let it write instead:"
+    "Restart the host, and check its file systems. On Windows, choose Restart, not Shut down. If a"
+    " hypervisor connects for it, stop and start the virtual machine. Only if the host has nothing"
+    " cached from the disk, you can let it write instead:"
 )
 
 

@@ -1,0 +1,41 @@
+"""The web UI names a stale host before a restore, and marks it before its first refusal."""
+
+import pytest
+
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.client import Initiator, Portal, Session
+from tests.support.frontends.browser import complete, expect, go_to, open_page, press
+from tests.support.frontends.commands import succeeds
+from tests.support.scenarios.stale_hosts import NODE, WINDOWS
+from tests.support.servers.server import TARGET, Setup, serving
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.asyncio(loop_scope="session")]
+
+
+async def test_saved_node_is_named_by_the_restore_and_then_marked(tmp_path, browser):
+    disks = {"data": {"path": "data.vhdx", "size": "4 MiB"}}
+    setup = Setup(disks, server={"web": "127.0.0.1:0"}, target={"initiators": [NODE]})
+    with serving(setup, tmp_path) as server:
+        await succeeds("disk", "snapshot", tmp_path / "config.toml", "monday", "data")
+        node = await Session.connect(Portal(*server.address), TARGET, Initiator(NODE, WINDOWS))
+        node.drop()
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            main, dialog = page.get_by_role("main"), page.get_by_role("dialog")
+            await go_to(page, "Disks", "data")
+            await press(page.get_by_role("row", name="monday"), "Restore")
+            await expect(dialog).to_contain_text("node1 will be stale")
+            await expect(dialog).not_to_contain_text("No sessions will be affected")
+            await complete(page)
+            await expect(main).to_contain_text("Stale hosts")
+
+            await node.reconnect()
+            for view in (["Targets", "disks"], ["Initiators"], ["Initiators", "node1"]):
+                await go_to(page, *view)
+                await expect(main.locator(".badge", has_text="Stale")).to_be_visible()
+            await expect(main).to_contain_text("stop and start the virtual machine")
+
+            await node.ready(0)
+            await node.read(0, 0, 1)
+            await expect(main.locator(".badge", has_text="Stale")).to_have_count(0)
+        await node.close()
