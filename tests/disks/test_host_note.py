@@ -1,11 +1,12 @@
 """Writers become stale even if the drive that loses their writes also has the state directory."""
 
+import asyncio
 import errno
 from contextlib import asynccontextmanager
 
 import pytest
 
-from pyiscsi_target.client import cdbs
+from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session, cdbs
 from pyiscsi_target.disks import host_note
 from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.disks.host_note import HostNote
@@ -13,7 +14,19 @@ from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.util.user_directory import user_directories
 from tests.support.frontends.commands import succeeds
-from tests.support.scenarios.stale_hosts import LINUX, NODE, OTHER, Lab, is_allowed, write
+from tests.support.scenarios.stale_hosts import (
+    BLOCK,
+    LINUX,
+    NODE,
+    OTHER,
+    WINDOWS,
+    Lab,
+    is_allowed,
+    write,
+)
+from tests.support.servers.server import TARGET, Setup, serving, wait_for_host_record
+from tests.support.system.power_cut import plug_in, unplug
+from tests.support.system.small_file_system import small_file_system
 
 
 @pytest.fixture
@@ -97,3 +110,38 @@ def test_note_and_its_deletion_are_synced(lab, monkeypatch):
         note.write({"seed": {NODE: Cause.WRITES_LOST}})
     note.delete()
     assert synced == [(directory, True), (directory.parent, True), (directory, False)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+async def test_flush_fails_after_a_real_drive_has_dropped_out(lab, tmp_path, ending):
+    setup = Setup({"data": {"path": "data.img", "size": "1 MiB"}}, server={"drain_timeout_s": 1})
+
+    async def connect(server):
+        node = await Session.connect(Portal(*server.address), TARGET, Initiator(NODE, WINDOWS))
+        await node.ready(0)
+        return node
+
+    with small_file_system(tmp_path, size_bytes=32 << 20) as drive:
+        note = user_directories(drive / "state")[0] / host_note.NAME
+        with serving(setup, drive, command=()) as server:
+            node = await connect(server)
+            await node.write(0, 8, BLOCK)
+            await asyncio.to_thread(wait_for_host_record, drive / "state")
+            await node.write(0, 16, BLOCK)
+            node.drop()
+            unplug(drive)
+            if ending == "stop":
+                server.process.stop()
+            else:
+                async with asyncio.timeout(60):
+                    while not note.exists():  # noqa: ASYNC110 - there is no event to wait for
+                        await asyncio.sleep(0.1)
+                server.process.kill()
+        plug_in(drive)
+        with serving(setup, drive, command=()) as server:
+            node = await connect(server)
+            with pytest.raises(CommandFailed, match="DATA PROTECT"):
+                await node.flush(0)
+            node.drop()
+            assert not note.exists()
