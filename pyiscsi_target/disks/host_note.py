@@ -1,8 +1,8 @@
 """Keeps the stale hosts in the per-user directory while their record cannot be saved.
 
 The state directory is usually on the same drive as the images. If that drive drops out, writes are
-lost, and the record cannot say so. The next start would take that for a killed server, which loses
-nothing. It therefore adds the hosts in the note to the record.
+lost, and the record cannot say so. The next start would mistake that for a killed server, which
+loses nothing. It therefore adds the hosts in the note to the record.
 """
 
 import logging

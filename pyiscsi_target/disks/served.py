@@ -34,7 +34,7 @@ from .dependents import Dependents, FindBackup
 from .disk import ServedDisk, settings_of
 from .host_record import HostRecord
 from .identity.detached import give_up
-from .identity.document import Records, load_records, parse_record
+from .identity.document import Records, load_records, parse_record, served_seeds
 from .identity.identities import (
     confirm_identities,
     identities_of,
@@ -263,10 +263,7 @@ class ServedDisks:
         """Return the names whose seed this state directory has never served. Raises StateError."""
         if not seeds:
             return []
-        served: set[str] = set()
-        for record in (await run_in_thread(partial(load_records, self._state))).values():
-            if record.was_served:
-                served |= {record.seed, *record.former_seeds}
+        served = await run_in_thread(partial(served_seeds, self._state))
         return [name for name, seed in seeds.items() if seed not in served]
 
     async def adopt_identity(

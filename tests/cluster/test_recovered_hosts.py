@@ -53,7 +53,8 @@ async def test_node_that_stayed_up_is_refused_until_it_starts_afresh(lab, road):
             async with lab.serving():
                 pass
         (backup,) = lab.backups.glob("2*")
-        await lab.run(f"backups restore {backup} data")
+        for options in ("--dry-run", ""):
+            assert "Any host" in str(await lab.run(f"backups restore {backup} data {options}"))
     async with lab.serving():
         if road == "running restore-server":
             await lab.run(f"backups restore-server {lab.backups}")

@@ -479,6 +479,7 @@ async def restore_naming_only_node(lab, restore):
     assert stale.startswith(f'{NODE} will be stale, and cannot write to disk "data" ')
     result = await succeeds(*restore.split(), "--config", lab.file)
     assert f"{NODE} is stale" in result.output
+    assert result.output.count("stale") == 1
     assert OTHER not in result.output
 
 

@@ -203,6 +203,15 @@ def seeds_of(state: StateReader) -> dict[str, str]:
     return seeds_in(load_records(state))
 
 
+def served_seeds(state: StateReader) -> set[str]:
+    """Return every seed that a state directory has served. Blocking. Raises StateError."""
+    seeds: set[str] = set()
+    for record in load_records(state).values():
+        if record.was_served:
+            seeds |= {record.seed, *record.former_seeds}
+    return seeds
+
+
 def seeds_in(records: Mapping[str, IdentityRecord]) -> dict[str, str]:
     """Return the identity seed of each record that has one."""
     return {name: record.seed for name, record in records.items() if record.seed}

@@ -21,11 +21,13 @@ def with_stale_hosts(
     *,
     is_forced: bool,
     adopted: Iterable[tuple[str, str]] = (),
+    recovered: Sequence[str] = (),
 ) -> Outcome:
     """Return the outcome of a restore of `disks`, with its stale hosts. Raises StateError.
 
     `is_forced` means that the user has accepted the connected hosts. `adopted` has the name and the
-    seed of each disk that gets an identity from a backup, including deleted ones.
+    seed of each disk that gets an identity from a backup, including deleted ones. The `recovered`
+    disks begin a recovery period.
     """
     state = StateReader(config.server.state_dir)
     current = seeds_of(state)
@@ -40,6 +42,10 @@ def with_stale_hosts(
         for host in stale:
             disks_by_host.setdefault(host, set()).add(disk)
     clauses = [*_describe(disks_by_host, is_preview=context.dry_run)]
+    if recovered:
+        who = f"Any host that has had {describe_disks(recovered)} before"
+        verb = "will be" if context.dry_run else "is"
+        clauses.append(f"{who} {verb} stale, and cannot write until it restarts")
     if not context.dry_run:
         return replace(outcome, lines=(*outcome.lines, *(f"{clause}." for clause in clauses)))
     *others, last = outcome.changes

@@ -14,6 +14,8 @@ from ....backup.restore.selection import warn_of_skipped
 from ....backup.verification import problems_of
 from ....config.editing.create import fresh_name
 from ....config.model import Config
+from ....disks.identity.document import served_seeds
+from ....state.store import StateReader
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
@@ -208,6 +210,7 @@ class RestoreDisk(Action):
         def add_deleted() -> list[Outcome]:
             return [restore_deleted(context, contents[disk.name], disk.name) for disk in deleted]
 
+        recovered = _recovered_disks(config, plans)
         if context.dry_run:
             if plans and context.from_web_ui:
                 context.explain(
@@ -221,7 +224,7 @@ class RestoreDisk(Action):
             names = [source.name for source in chosen]
             again = {"folder": str(backup.path), "disk": names, **again}
             outcomes = write_all(plans, again, add_deleted)
-        return self._with_stale_hosts(context, _combined(outcomes), plans, deleted)
+        return self._with_stale_hosts(context, _combined(outcomes), plans, deleted, recovered)
 
     def _with_stale_hosts(
         self,
@@ -229,6 +232,7 @@ class RestoreDisk(Action):
         outcome: Outcome,
         plans: Sequence[RestorePlan],
         deleted: Sequence[Source],
+        recovered: Sequence[str],
     ) -> Outcome:
         copies = {source.name: source.copy for source in deleted}
         copies |= {plan.disk.name: plan.copy for plan in plans if plan.adoption is not None}
@@ -239,6 +243,7 @@ class RestoreDisk(Action):
             [plan.disk.name for plan in plans],
             is_forced=self.force or self.connected,
             adopted=[(name, copy.seed) for name, copy in copies.items() if copy.seed],
+            recovered=recovered,
         )
 
     def _choose_backup(self, context: ActionContext, sources: Sources) -> Backup:
@@ -306,6 +311,12 @@ class RestoreDisk(Action):
     def _existing(self, context: ActionContext, config: Config, source: Source) -> RestoredDisk:
         is_specified = is_backup(self._folder(config))
         return RestoredDisk(context, config, source.name, self.force, self.connected, is_specified)
+
+
+def _recovered_disks(config: Config, plans: Sequence[RestorePlan]) -> list[str]:
+    """Return the disks whose copies this state directory has never served, so it knows no hosts."""
+    served = served_seeds(StateReader(config.server.state_dir))
+    return [plan.disk.name for plan in plans if plan.copy.seed and plan.copy.seed not in served]
 
 
 def _combined(outcomes: Sequence[Outcome]) -> Outcome:

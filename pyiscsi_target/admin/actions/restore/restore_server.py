@@ -54,7 +54,8 @@ from .recovery_sources import Choices, Planner, ServerFacts
 _NEVER_AGAIN = (
     "The old server must never run again. A host that sees both servers would treat the old and the"
     " restored disk as two paths to one disk, and corrupt the data. Restart any host that has not"
-    " been restarted since the old server failed, before it reconnects."
+    " been restarted since the old server failed, before it reconnects. Otherwise, it is stale, and"
+    " cannot write to a restored disk."
 )
 
 
