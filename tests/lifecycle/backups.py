@@ -60,6 +60,10 @@ class Backups:
         self.copies: Copies = {}
         self.elsewhere: Copies = {}
         """The backups on a drive that is not connected."""
+        self._foreign: set[Path] = set()  # of a former state directory, so they never expire
+
+    def lose_state(self) -> None:
+        self._foreign = {*self.copies, *self.elsewhere}
 
     def __iter__(self) -> Iterator[tuple[Path, str, Copy]]:
         return ((path, *one) for path, its in self.copies.items() for one in its.items())
@@ -125,7 +129,9 @@ class Backups:
             if run.action == "delete-backup":
                 allowed.add(self._root / run.fields["folder"])
             for destination, keep in self._retentions(run, views):
-                allowed |= (due := expired(self.within(destination), keep))
+                backups = self.within(destination)
+                own = {path: backups[path] for path in backups.keys() - self._foreign}
+                allowed |= (due := expired(own, keep))
                 # A backup that a damaged one depends on is kept.
                 if len(runs) == 1 and run.succeeded and not self.has_damage(destination):
                     require(due <= gone, "expired backups are deleted", due - gone)

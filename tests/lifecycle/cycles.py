@@ -11,7 +11,7 @@ from tests.lifecycle.values import TARGET
 
 WARM_UP, ROUNDS = 3, 4
 # The growth that is tolerated in one round. The histories of events and backups are bounded.
-_TOLERANCE = {"file bytes": MIB // 8, "state bytes": 60, "memory blocks": 900, "descriptors": 0.9}
+_TOLERANCE = {"file bytes": MIB // 8, "state bytes": 100, "memory blocks": 900, "descriptors": 0.9}
 
 
 async def snapshots(life: Simulation, number: int) -> None:

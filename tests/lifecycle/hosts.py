@@ -174,7 +174,7 @@ class Hosts:
         return session
 
     async def _log_in(self, target: str, host: str) -> Session:
-        initiator = Initiator(host, isid=b"\x80\0\0\0\0\1")
+        initiator = Initiator(host, isid=b"\x40\0\0\0\0\1")  # as Windows has
         return await Session.connect(self._lab.portal, target, initiator, timeout_s=TIMEOUT_S)
 
     @property

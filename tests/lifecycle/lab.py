@@ -25,6 +25,7 @@ from tests.support.storage.stored_files import Section, is_listed
 NOBODY = 65534
 DISKS, MORE_DISKS = DISK_DIRECTORIES = "data/disks", "extra/disks"
 DISC = "output/setup.iso"
+HOME = "output/home"
 DESTINATIONS = ("vault/backups", "data/backups")
 
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -229,9 +230,8 @@ class Lab:
         """Start a command, by default as the server's user. See `Launcher.start`."""
         drives = [drive.path for drive in self.drives.values()]
         options = {"user": self.layout.user, "gauge": self._gauge, "drives": drives, **options}
-        return await self.launcher.start(
-            arguments, self.root, machine=vars(self.machine), **options
-        )
+        options |= {"machine": vars(self.machine), "home": self.root / HOME}
+        return await self.launcher.start(arguments, self.root, **options)
 
     async def finish(self, command: Process) -> None:
         """Wait for a command, and check that it did not crash."""
@@ -374,6 +374,8 @@ async def new_lab(
     """Set up an empty or a `saved` lab in memory, at the new directory `root`."""
     with in_memory(root):
         (root / "output").mkdir()
+        (root / HOME).mkdir()
+        os.chown(root / HOME, layout.user, layout.user)
         (root / "output/gauge").write_bytes(bytes(16))
         (root / DISC).write_bytes(bytes(1 << 16))
         lab = Lab(launcher, root, layout)

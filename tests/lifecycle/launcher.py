@@ -169,6 +169,7 @@ def run_child(request):
     os.chdir(request.get("cwd", request["directory"]))
     if machine := request.get("machine"):
         become(**machine)
+        os.environ["XDG_STATE_HOME"] = request["home"]
     if user := request["user"]:
         os.setgroups([])
         os.setgid(user)

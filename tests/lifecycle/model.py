@@ -52,6 +52,7 @@ class Model:
         return self.images.get(Path(view.disks[disk]["path"])) if disk in view.disks else None
 
     def lose_state(self) -> None:
+        self.backups.lose_state()
         for image in self.images.values():
             image.wwn, image.is_reserved, image.is_foreign = None, False, True
             image.appearance.pop("identifiers", None)
