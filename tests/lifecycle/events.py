@@ -14,7 +14,7 @@ from tests.lifecycle.simulation import Simulation
 from tests.lifecycle.values import TARGET
 
 # These repeat what has failed, so they work only once the cause is gone.
-_RETRIES = ("backup ", "schedule run ", "notify ")
+RETRIES = ("backup ", "schedule run ", "notify ")
 
 
 def _extent(life: Simulation, disk: str, position: float, length: int) -> tuple[int, int]:
@@ -194,5 +194,5 @@ async def heed_alerts(life: Simulation) -> None:
     while commands := sorted({one["command"] for one in life.view.alerts} - tried):
         tried.add(commands[0])
         line = commands[0].removeprefix("pyiscsi-target ")
-        if line != commands[0] and not line.startswith(_RETRIES):
+        if line != commands[0] and not line.startswith(RETRIES):
             await life.run_suggested(line)

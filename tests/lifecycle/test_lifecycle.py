@@ -13,13 +13,6 @@ from tests.support.servers.server import ROOT
 from tests.support.system.capabilities import FUSE, LOOP_DEVICES, NAMESPACES
 from tests.support.system.process import tool
 
-OPEN_BUGS = {
-    271151078: "snapshots of one name from different moments are restored together",
-    271151088: "`stop` discards the only copy of a deleted image",
-    271151097: "a copy of the lab deletes the original's backups",
-    271151177: "ESXi's acknowledged writes are lost in a power failure",
-}
-
 
 def simulate(arguments: str) -> None:
     NAMESPACES.require()
@@ -57,12 +50,9 @@ def test_a_lab_survives_its_whole_life(seeds):
     simulate(seeds)
 
 
-def expected_failure(seed):
-    return pytest.param(seed, marks=pytest.mark.xfail(reason=OPEN_BUGS[seed], strict=True))
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("seed", [*map(expected_failure, OPEN_BUGS)])
-def test_a_cluster_keeps_its_data_on_every_road(seed):
-    simulate(str(seed))
+def test_a_cluster_keeps_its_data_on_every_road():
+    # These restore snapshots of one name, stop with a deleted image, move the lab, and cut the
+    # power under ESXi.
+    simulate("271151078 271151088 271151097 271151177")

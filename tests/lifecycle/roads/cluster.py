@@ -9,6 +9,7 @@ from pyiscsi_target.client import CommandFailed, Initiator, Session
 from pyiscsi_target.storage.snapshot_names import snapshot_path
 from tests.lifecycle.commands import Command, Run
 from tests.lifecycle.content import Content, trimmed
+from tests.lifecycle.events import RETRIES
 from tests.lifecycle.hosts import STRANGER, Unit
 from tests.lifecycle.lab import Lab, View, short
 from tests.lifecycle.maintenance import RESTORES
@@ -215,6 +216,9 @@ class Cluster(Simulation):
         return any(node.session is not None for node in self.nodes)
 
     async def run_suggested(self, line: str) -> None:
+        is_for_absent_drive = any(self.site.is_absent(Path(word)) for word in line.split())
+        if line.startswith(RETRIES) or is_for_absent_drive:
+            return
         if self.random.random() < 0.5:
             await self.save_nodes()
         await super().run_suggested(line)
@@ -240,6 +244,8 @@ class Cluster(Simulation):
         if run.succeeded and action == "stop":
             await self.lab.server.wait()
             await self.lab.stop_server()
+        if run.succeeded and action == "disk create" and self.lab.server is not None:
+            await self.finish(await self.start(Command("reload")))  # it retries only after a delay
         await self.check([run])
         await self.heed(run)
         return run
