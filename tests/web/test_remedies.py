@@ -34,7 +34,8 @@ PERMITTED = {
     "admin/actions/snapshots/take.py": {"disk delete-snapshot"},  # for whoever tidies up files
     "admin/control/other_version.py": {"disk rescue", "status"},  # it cannot reach that server
     "admin/handlers/rescue.py": {"disk clone", "disk rescue"},  # the disk has both buttons
-    "admin/jobs/backup_report.py": {"status"},  # the Overview shows the same alert
+    # The Overview shows the same alert, and each backup and destination has these buttons.
+    "admin/jobs/backup_report.py": {"status", "backups delete", "backups forget"},
     "admin/monitoring/delivery.py": {"status"},  # only in notifications
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`

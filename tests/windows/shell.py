@@ -26,6 +26,8 @@ def commands(windows):
         def run_one(*arguments, status=0):
             print(json.dumps(arguments), file=process.stdin, flush=True)
             answer = process.stdout.readline()
+            while answer.startswith("wine: "):  # as when it cannot read a volume's label
+                answer = process.stdout.readline()
             assert answer.startswith("["), answer + process.communicate()[0]
             done, output = json.loads(answer)
             assert done == status, f"{arguments}: exit {done}\n{output}"

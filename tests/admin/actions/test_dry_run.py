@@ -37,7 +37,7 @@ async def test_dry_run_rejects_or_previews_shrinking(tmp_path, how):
 async def test_dry_run_rejects_an_image_in_use(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("a", "b")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path):
-        await assert_both_fail("disk", "snapshot", "x", tmp_path / "a.img", message="in use")
+        await assert_both_fail("disk", "resize", tmp_path / "a.img", "2M", message="in use")
 
 
 @pytest.mark.slow
