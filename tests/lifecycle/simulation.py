@@ -47,6 +47,9 @@ class Simulation:
         """Check the state after these commands. Pass its `view` if that is already known."""
         before, self.view = self.view, view or await self.lab.view()
         await self._wait_for_late_images(before)
+        ready = {name for name, disk in before.served.items() if disk["ready"]}
+        if any(run.action in RESTORES and not ready >= {*run.command.disks} for run in runs):
+            await self.hosts.disconnect()  # they may be stale, so they reboot
         if any(run.may_have_acted and not run.succeeded for run in runs):
             runs = [*runs, *await self._recover(runs)]
         await self.model.update(self.hosts, before, runs, self.view)

@@ -60,7 +60,7 @@ def _vault(life: Cluster) -> str:
 # The roads of a command
 
 
-async def _issue(life: Cluster, action: str, **fields: object) -> None:
+async def _run_on_any_road(life: Cluster, action: str, **fields: object) -> None:
     """Run a command that moves data, by the disks' names or files, and perhaps disturb it."""
     command, random = Command(action, fields), life.random
     disks = life.site.named(command.disks)
@@ -159,7 +159,9 @@ async def clear_host(life: Cluster) -> None:
 async def snapshot(life: Cluster) -> None:
     name = life.random.choice(_SNAPSHOTS)
     disks = [disk for disk in _group(life) if name not in life.view.snapshots(disk)]
-    await _issue(life, "snapshot", snapshot=name, disks=_some(life, disks or _group(life)))
+    await _run_on_any_road(
+        life, "snapshot", snapshot=name, disks=_some(life, disks or _group(life))
+    )
 
 
 def _known_snapshot(life: Cluster) -> str:
@@ -170,31 +172,33 @@ def _known_snapshot(life: Cluster) -> str:
 async def restore_snapshot(life: Cluster) -> None:
     options = _options(life, force=0.6, alone=0.1, with_reservations=0.1)
     disks = _some(life, _group(life))
-    await _issue(life, "restore", snapshot=_known_snapshot(life), disks=disks, **options)
+    await _run_on_any_road(life, "restore", snapshot=_known_snapshot(life), disks=disks, **options)
 
 
 async def delete_snapshot(life: Cluster) -> None:
     disks = _some(life, _group(life))
-    await _issue(life, "delete-snapshot", snapshot=_known_snapshot(life), disks=disks)
+    await _run_on_any_road(life, "delete-snapshot", snapshot=_known_snapshot(life), disks=disks)
 
 
 async def back_up(life: Cluster) -> None:
     if life.view.jobs and life.lab.server is not None and _chance(life, 0.1):
         await life.run(Command("run-backup-job", {"name": "nightly"}))
         return
-    await _issue(life, "backup", folder=_vault(life), keep=life.random.choice((1, 2)))
+    await _run_on_any_road(life, "backup", folder=_vault(life), keep=life.random.choice((1, 2)))
 
 
 async def restore_backup(life: Cluster) -> None:
     folder = str(life.random.choice([_vault(life), _vault(life), *[*life.vault.contents][-1:]]))
     disks = _some(life, [name for name in _NAMES if name in life.site.disks])
     options = _options(life, connected=0.4, force=0.1, alone=0.1)
-    await _issue(life, "restore-disk", folder=folder, disks=disks, **options)
+    await _run_on_any_road(life, "restore-disk", folder=folder, disks=disks, **options)
 
 
 async def delete_backup(life: Cluster) -> None:
     if life.vault.contents:
-        await _issue(life, "delete-backup", folder=str(life.random.choice([*life.vault.contents])))
+        await _run_on_any_road(
+            life, "delete-backup", folder=str(life.random.choice([*life.vault.contents]))
+        )
 
 
 # Disks and children
@@ -334,7 +338,7 @@ async def lose_file(life: Cluster) -> None:
 
 async def rescue(life: Cluster) -> None:
     await life.save_nodes()
-    await _issue(life, "rescue")
+    await _run_on_any_road(life, "rescue")
 
 
 async def maintain(life: Cluster) -> None:
@@ -412,7 +416,7 @@ async def run_twin(life: Cluster) -> None:
     if site.is_unplugged or any(parent.is_relative_to(_vault(life)) for parent in parents):
         return
     await events.stop(life)
-    life.log("# the twin takes its turn")
+    life.log("# the twin runs")
     is_new = life.twin is None
     life.site, life.twin, life.nodes = life.twin or deepcopy(site), site, []
     for name in _LOCAL_DRIVES:
