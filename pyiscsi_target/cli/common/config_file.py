@@ -199,7 +199,8 @@ def config_serving(words: Sequence[str]) -> Path | None:
     images = [Path(word).absolute() for word in words if is_file(word)]
     if not images:
         return None
-    directories = [directory for image in images for directory in image.parents[:2]]
+    paths = [*images, *(image.resolve() for image in images)]  # an image may be a link
+    directories = [directory for path in paths for directory in path.parents[:2]]
     nearby = [path for directory in dict.fromkeys(directories) for path in configs_in(directory)]
     for config, _ in configs_with(images, among=[*_candidates(), *nearby]):
         return _report(config)

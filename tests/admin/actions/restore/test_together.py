@@ -201,6 +201,16 @@ def test_file_that_the_config_serves_is_treated_as_its_disk(tmp_path, monkeypatc
     assert lab.days() == ["monday", "monday"]
 
 
+def test_link_to_a_served_file_is_treated_as_its_disk(tmp_path, tmp_path_factory, monkeypatch):
+    lab = Database(tmp_path)
+    lab.run("disk", "snapshot", "monday", *DISKS)
+    lab.live_through("tuesday")
+    monkeypatch.chdir(elsewhere := tmp_path_factory.mktemp("links"))
+    (link := elsewhere / lab.image("data").name).symlink_to(lab.image("data"))
+    run("disk", "restore", "monday", link, status=2)
+    assert lab.days() == ["tuesday", "tuesday"]
+
+
 # Snapshots that were taken together
 
 
