@@ -195,7 +195,7 @@ class Model:
                 del self.images[path]
         for path in paths:
             if (image := self.images.get(path)) is None:
-                possible = new.union(*(self._recovered(run) for run in recoveries))
+                possible = new.union(*(self._recovered(run, before) for run in recoveries))
                 image = self.images[path] = Image(possible, set(possible))
             # A kill can separate a new file from its record.
             is_new = not image.exists or any(run.action in _REPLACE_FILES for run in runs)
@@ -217,12 +217,13 @@ class Model:
         snapshot = run.fields.get("snapshot")
         return snapshot_contents(source, snapshot, runs) if snapshot else source.history
 
-    def _recovered(self, run: Run) -> set[Content]:
+    def _recovered(self, run: Run, before: View) -> set[Content]:
         """Return what a new image may contain if this command has created it."""
         if run.action == "restore-server":  # `losses` checks which one it is
             return {copy.content for *_, copy in self.backups}
         names = run.command.disks if run.action == "restore-disk" else ()
-        return set().union(*(self._contents_in_backup(run, name, None) for name in names))
+        sources = {name: self.image_of(before, name) for name in names}  # they may be renamed
+        return set().union(*(self._contents_in_backup(run, *source) for source in sources.items()))
 
     # The state after the step
 

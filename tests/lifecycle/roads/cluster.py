@@ -154,10 +154,11 @@ class Cluster(Simulation):
         await self.connect(*(node for node in self.nodes if node.is_up))
 
     async def _check_disk(self, name: str, disk: Disk) -> None:
-        if name in self.view.served or self.site.is_absent(disk.path):
-            found = self.online.get(name)
-        else:
-            found = None if disk.may_be_unreadable else await self.site.read(disk.path)
+        found = self.online.get(name)
+        is_parent = any(child.parent == disk.path for child in self.site.disks.values())
+        is_closed = name not in self.view.served or is_parent  # a parent is not served writable
+        if found is None and is_closed and not disk.may_be_unreadable:
+            found = await self.site.read(disk.path)
         if found is None:
             is_excused = disk.may_be_unreadable or self.site.is_absent(disk.path)
             is_excused |= RENAMED in self.site.lost.values()
