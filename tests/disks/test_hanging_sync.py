@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -105,12 +106,14 @@ async def test_snapshot_gives_up_on_a_hanging_flush(tmp_path, monkeypatch, hang,
     pauses, released = [], threading.Event()
     quiesced = snapshots.quiesced
 
-    def pause_and_hang(*arguments):
+    @asynccontextmanager
+    async def pause_and_hang(*arguments):
         nonlocal released
         pauses.append(arguments)
         monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.1)
         _, released = hang()
-        return quiesced(*arguments)
+        async with quiesced(*arguments):
+            yield
 
     monkeypatch.setattr(snapshots, "quiesced", pause_and_hang)
     if not is_paused:

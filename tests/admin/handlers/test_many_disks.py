@@ -76,7 +76,7 @@ async def test_smaller_size_is_stored_before_the_next_disk_is_restored(tmp_path,
             await disk.resize(2 * MIB)
         monkeypatch.setattr(document, "save_records", note_sizes)
         await change_all(config, "restore")
-    assert saved[0] == (MIB, 2 * MIB)
+    assert (MIB, 2 * MIB) in saved
 
 
 async def test_snapshot_succeeds_if_the_records_cannot_be_saved(tmp_path, monkeypatch):

@@ -45,12 +45,13 @@ def test_the_default_config_is_reported_only_to_a_terminal(tmp_path):
 
 
 @pytest.mark.slow
-def test_disk_commands_use_config_toml_unless_the_disk_is_a_file(tmp_path):
+def test_disk_commands_use_config_toml_unless_the_disk_is_another_file(tmp_path):
     missing = run("disk attach more.img --size 1MiB")
     assert (missing.exit_code, "There is no config.toml" in missing.stderr) == (2, True)
     config_of(tmp_path, disks={'"sql.data"': {"path": "disk.img", "size": MIB}}, targets={})
     Path("disk.img").write_bytes(bytes(MIB))
-    for disk, uses_config in (("sql.data", True), ("disk.img", False)):
+    Path("other.img").write_bytes(bytes(MIB))
+    for disk, uses_config in (("sql.data", True), ("disk.img", True), ("other.img", False)):
         taken = run(f"disk snapshot of-{disk} {disk}")
         assert taken.exit_code == 0, taken.output
         assert ("Using config.toml" in taken.stderr) == uses_config

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from typing_extensions import TypedDict
 
-from ....backup.originals import original_with
 from ....config.load import ConfigError, disk_files
 from ....config.model import Config
 from ....disks.dependents import Dependents
@@ -67,7 +66,7 @@ class DetachedImages:
             if image.name not in names and orphans.identity(image.path) not in used_ids
         }
         versions = configs[:1] if configs[1] is config else configs
-        self._dependents = Dependents(versions, original_with)
+        self._dependents = Dependents(versions, _backup_with)
 
     def report(self) -> list[DetachedImageInfo]:
         """Describe the images, sorted by name."""
@@ -135,3 +134,9 @@ def _why_locked(path: Path) -> str | None:
     except StorageError as error:
         return error.message_about(path)
     return None
+
+
+def _backup_with(image: Path) -> Path | None:
+    from ....backup.originals import original_with  # `disk list` rarely needs this slow import
+
+    return original_with(image)

@@ -20,8 +20,6 @@ from ....util.remedy import Remedy
 from ....util.times import time_in_message
 from ...control import Json
 from ...control.requests import describe_disks
-from ...jobs.backup_report import known_destinations
-from ...monitoring.alerts.last_backups import without_twins
 from ..action import Action
 from ..context import ActionContext
 from .snapshot_selection import images_supporting_snapshots
@@ -100,6 +98,10 @@ def _backup_of_group(
     action: Action, context: ActionContext, config: Config, group: Sequence[str]
 ) -> Backup | None:
     """Return the newest available backup that has a good copy of each disk in `group`."""
+    # Only a refusal needs these, and they would slow down every snapshot command.
+    from ...jobs.backup_report import known_destinations
+    from ...monitoring.alerts.last_backups import without_twins
+
     if action.model_dump().get("name"):  # the user wants to keep the disk that has the old name
         return None
     known = known_destinations(config)
