@@ -21,7 +21,7 @@ from ..util.errors import ExpectedError, UsageError
 from ..windows.service_command import InstalledService, State
 from . import control, firewall, registration, search_path
 from .control import Pending
-from .data_directory import plan_data_directory
+from .data_directory import plan_config_directory, plan_data_directory
 from .program import LAUNCHER, PRODUCT, PYTHON, Package, ProgramDirectory, Tree, version_of
 from .steps import Plan, Step
 from .system import System
@@ -191,6 +191,11 @@ class Installation:
             raise ExpectedError(f"a server is already running with {file}; stop it first")
         _require_free_ports(system, config, file)
         service = InstalledService(name, self._copy / PYTHON, file)
+        restriction = plan_config_directory(system, file, name) if request.config else []
+        self.plan.steps += restriction
+        self.plan.warnings += registration.warnings_about(
+            system, service, config, will_restrict=bool(restriction)
+        )
         self._plan_first_start(service, config, exists=False)
         return service, config
 
@@ -215,7 +220,6 @@ class Installation:
                 raise
             Pending.clear(program, name)
 
-        self.plan.warnings += registration.warnings_about(system, service, config)
         self.plan.steps += system.grant_steps(name, config, service.config)
         self._add(register.description, record_and_register)
         self._plan_firewall(name, config, by_default=True)
@@ -225,6 +229,7 @@ class Installation:
         system, config, name = self._system, self.config, installed.name
         is_running = system.service_state(name) == State.RUNNING
         is_incomplete = Pending.load(self.program, name) == Pending(None)
+        self.plan.warnings += registration.warnings_about(system, installed, config)
         if is_incomplete and not is_running:
             self._plan_first_start(self.service, config, exists=True)
             return
@@ -234,7 +239,6 @@ class Installation:
             self.plan.steps.append(
                 registration.register_step(system, installed, config, exists=True)
             )
-        self.plan.warnings += registration.warnings_about(system, installed, config)
         warn = self.plan.warnings.append
         self.plan.steps += system.repair_steps(name, config, installed.config, warn)
         self._plan_firewall(name, config, by_default=is_incomplete)

@@ -413,14 +413,21 @@ def test_an_empty_directory_of_an_administrator_is_restricted(system):
     assert system.restricted == [directory]
 
 
-def test_an_explicit_config_is_served_with_a_warning_and_keeps_its_permissions(system):
+def test_open_directory_that_holds_only_the_config_is_restricted(system):
     config = write_config(system.root / "iSCSI")
     system.sddl[config.parent] = USERS_CAN_WRITE
-    (warning,) = [
-        one for one in system.install("1.0.0", config=config).plan.warnings if "Users" in one
-    ]
-    assert str(config.parent) in warning
-    assert system.restricted == []
+    warnings = system.install("1.0.0", config=config).plan.warnings
+    assert not [warning for warning in warnings if "Users" in warning]
+    assert system.restricted == [config.parent]
+
+
+def test_open_directory_with_other_files_is_rejected(system):
+    config = write_config(system.root / "iSCSI")
+    config.with_name("data.vhdx").touch()
+    system.sddl[config.parent] = USERS_CAN_WRITE
+    with pytest.raises(ExpectedError, match="icacls"):
+        system.install("1.0.0", config=config)
+    assert (system.restricted, system.services) == ([], {})
 
 
 def test_the_program_directory_is_checked_and_holds_no_data(system):
