@@ -6,10 +6,11 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from ...log import log_event
-from .alerts.alert import KINDS, TRANSIENT_S, Alert, AlertKey
+from .alerts.alert import EARLIER_BACKUPS, KINDS, TRANSIENT_S, Alert, AlertKey
 
 NO_NODE = "no node is connected"
 EASED = "only a warning remains"
+NOT_INHERITED = "new backups are not affected"
 RESTARTED = "the server was restarted"
 # A restart erases the evidence for these kinds, so their absence does not show a cure.
 _FORGOTTEN_AT_RESTART = {
@@ -106,6 +107,8 @@ class AlertLog:
         """
         if self._is_off(alert):
             why = NO_NODE
+        if alert.cause and alert.cause.startswith(EARLIER_BACKUPS):
+            why = NOT_INHERITED
         if alert.kind in _MILDER:
             milder = self._seen.get(alert.key._replace(kind=_MILDER[alert.kind]))
             if milder is not None:

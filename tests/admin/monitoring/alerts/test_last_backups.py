@@ -1,10 +1,13 @@
 """Alerts for backups that failed or did not run."""
 
+import re
 import threading
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
+from pyiscsi_target.admin.monitoring.alert_log import NOT_INHERITED, AlertLog
 from pyiscsi_target.admin.monitoring.alerts.last_backups import (
     Job,
     LastBackups,
@@ -192,22 +195,32 @@ def test_configured_directory_is_a_destination_before_the_first_backup(tmp_path)
     assert [*destinations_of(config, {})] == [tmp_path / "backups"]
 
 
-def test_each_alert_appears_once_the_more_urgent_ones_are_cleared(store):
-    backups = after(store, {"error": "ERROR", "damage": "DAMAGE", "mismatch": "MISMATCH"})
+def test_each_problem_of_a_destination_is_reported_and_ends_truthfully(store):
+    backups = after(store, {"error": None, "damage": "DAMAGE", "mismatch": "MISMATCH"})
+    log = AlertLog()
+
+    def changes(now_s):
+        begun, ended = log.update(alerts(backups, JOBS), now_s)
+        assert all("schedule run" in str(alert.command) for alert in begun)
+        words = partial(re.findall, "JOB|DAMAGE|MISMATCH")
+        reasons = {word: alert.ended_because for alert in ended for word in words(alert.text)}
+        return [word for alert in begun for word in words(alert.text)], reasons
+
+    assert changes(0) == (["DAMAGE", "MISMATCH"], {})
     backups.job_errors = {"/srv": "JOB"}
-
-    def reported():
-        (alert,) = alerts(backups, JOBS)
-        assert "schedule run" in str(alert.command)
-        return [word for word in ("JOB", "ERROR", "DAMAGE", "MISMATCH") if word in alert.text]
-
-    assert reported() == ["JOB"]
+    assert changes(1) == (["JOB"], {})
     backups.job_errors = {}
-    assert reported() == ["ERROR", "MISMATCH"]
-    note(backups, "/srv", None, 1)
-    assert reported() == ["DAMAGE", "MISMATCH"]
-    backups.update({"folder": "/srv", "damage": None}, 2)
-    assert reported() == ["MISMATCH"]
+    assert changes(2) == ([], {"JOB": None})
+    backups.update({"folder": "/srv", "error": None, "damage": None, "mismatch": None}, 3)
+    assert changes(3) == ([], {"DAMAGE": NOT_INHERITED, "MISMATCH": NOT_INHERITED})
+
+
+def test_failure_does_not_resolve_an_overdue_backup(store):
+    backups, log = after(store, *[{"error": None}] * 3), AlertLog()
+    log.update(alerts(backups, now_s=9 * DAY_S), 0)
+    note(backups, "/srv", "no space", 9 * DAY_S)
+    begun, ended = log.update(alerts(backups, now_s=9 * DAY_S), 1)
+    assert ([alert.kind for alert in begun], ended) == (["backup_failed"], [])
 
 
 def test_first_run_of_a_job_is_late_after_a_day(store):

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from .....util.remedy import Remedy
 from .....util.times import local_datetime
-from ..alert import Alert
+from ..alert import EARLIER_BACKUPS, Alert
 from .results import KEPT_TIMES, Results
 from .store import LastBackups
 
@@ -52,18 +52,17 @@ def backup_alerts(
         known = results.get(folder, Results())
         job_error = backups.job_errors.get(folder)
         destination = _Destination(folder, known, jobs.get(folder), job_error, config_file)
-        most_urgent = (
-            _stuck_job(destination, now_s)
-            or _failed_job(destination)
-            or _failed_backup(destination)
-            or _damaged_backups(destination)
-            or _outdated_backups(destination)
-            or _overdue_backup(destination, now_s)
+        # An alert that another one hid would be reported as resolved, or not at all. A failure may
+        # hide an overdue backup, because that alert worsens to it.
+        failure = _failed_job(destination) or _failed_backup(destination)
+        alerts = (
+            _stuck_job(destination, now_s),
+            failure or _overdue_backup(destination, now_s),
+            _damaged_backups(destination),
+            _outdated_backups(destination),
+            _wrong_drive(destination),
         )
-        if most_urgent:
-            yield most_urgent
-        if wrong_drive := _wrong_drive(destination):
-            yield wrong_drive
+        yield from filter(None, alerts)
 
 
 def _stuck_job(destination: _Destination, now_s: float) -> Alert | None:
@@ -95,7 +94,7 @@ def _failed_backup(destination: _Destination) -> Alert | None:
     text = f"The last backup to {folder} failed: {error.removesuffix('.')}."
     return Alert(
         "backup_failed",
-        _with_mismatch(text, destination),
+        text,
         f"{_FORGET_OR} fix the cause and back up again:",
         destination.back_up_again(),
         cause=folder,
@@ -110,36 +109,25 @@ def _damaged_backups(destination: _Destination) -> Alert | None:
     text = f"Backups in {folder} are damaged: {damage.removesuffix('.')}."
     return Alert(
         "backup_failed",
-        _with_mismatch(text, destination),
+        text,
         "Check the drive. The next backup will not inherit the damage:",
         destination.back_up_again(),
-        cause=folder,
+        cause=f"{EARLIER_BACKUPS} damaged in {folder}",
     )
 
 
 def _outdated_backups(destination: _Destination) -> Alert | None:
-    if not destination.results.mismatch:
+    mismatch, folder = destination.results.mismatch, destination.folder
+    if not mismatch:
         return None
     return Alert(
         "backup_failed",
-        _describe_mismatch(destination),
+        f"Earlier backups in {folder} may be outdated: {mismatch}.",
         "The last backup is correct. Find out whether another program writes to the disk, or its"
         " drive is failing. The next backup clears this alert:",
         destination.back_up_again(),
-        cause=destination.folder,
+        cause=f"{EARLIER_BACKUPS} outdated in {folder}",
     )
-
-
-def _with_mismatch(text: str, destination: _Destination) -> str:
-    """Add what `_outdated_backups` would report to the text of a more urgent alert."""
-    if not destination.results.mismatch:
-        return text
-    return f"{text} {_describe_mismatch(destination)}"
-
-
-def _describe_mismatch(destination: _Destination) -> str:
-    mismatch = destination.results.mismatch
-    return f"Earlier backups in {destination.folder} may be outdated: {mismatch}."
 
 
 def _overdue_backup(destination: _Destination, now_s: float) -> Alert | None:
