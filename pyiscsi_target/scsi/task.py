@@ -91,6 +91,11 @@ class Transport(Protocol):
     @property
     def is_responding(self) -> bool: ...
 
+    @property
+    def has_left(self) -> bool:
+        """Whether the initiator has logged out without being asked to."""
+        ...
+
     def probe(self) -> None:
         """Ping the initiator, so that `is_responding` is up to date in a few seconds."""
         ...

@@ -72,6 +72,11 @@ class Session:
         return any(connection.is_responding for connection in self.connections.values())
 
     @property
+    def has_left(self) -> bool:
+        # Linux obeys a request to log out with its file systems mounted.
+        return self.protocol.has_logged_out and not self.protocol.was_asked_to_log_out
+
+    @property
     def appears_alive(self) -> bool:
         """Like `is_responding`, but also false if a ping for the status display is overdue."""
         return any(connection.appears_alive for connection in self.connections.values())
@@ -300,6 +305,4 @@ class SessionRegistry:
         assert session.nexus is not None
         session.device.detach(session.nexus, lost=True)
         if not session.nexus.is_validator:
-            # Linux obeys a request to log out with its file systems mounted.
-            has_left = session.protocol.has_logged_out and not session.protocol.was_asked_to_log_out
-            self.hosts.session_ended(session.nexus, has_logged_out=has_left)
+            self.hosts.session_ended(session.nexus, has_logged_out=session.has_left)

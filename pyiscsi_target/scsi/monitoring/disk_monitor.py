@@ -75,6 +75,8 @@ class DiskMonitor:
         self.failover_watch.disconnected(host, _times_of(nexus, now_s), now_s, was_last=was_last)
         if was_last:
             self.writing_hosts.left(host)
+        if was_last and nexus.transport is not None and not nexus.transport.has_left:
+            self.failover_watch.dropped(host, now_s)
 
     def wrote(self, nexus: Nexus, settings: DiskSettings) -> None:
         """Record a write by a host other than the one that wrote last.

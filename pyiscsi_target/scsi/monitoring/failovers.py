@@ -40,7 +40,7 @@ STEPS_MAX = 20
 RESUMES_S = 60.0
 RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
 HELD_S = 30.0  # a new holder that has not written counts as using the disk after this time
-# Hosts that kept running while the server restarted log in again within this time.
+# Hosts that kept running log in again this soon after a restart or a lost connection.
 RECONNECT_S = 60.0
 UNSEEN = "unseen"  # the action of the step that stands for those before a restart
 
@@ -248,7 +248,8 @@ class FailoverWatch:
     def expects(self, host: str, now_s: float) -> bool:
         """Return whether a host that finds no other one connected continues a running cluster.
 
-        It does if the server has just restarted, or if it has taken over and not written yet.
+        It does if the server has just restarted, if a survivor has just lost its connection, or if
+        it has taken over and not written yet.
         """
         if self._awaits_write and host == self.user:
             return True
@@ -309,6 +310,11 @@ class FailoverWatch:
             self._begin(self._activity.failure(()))
             self._add(Step(time_s, StepType.DISCONNECTED, host))
             self._phase = _Phase.DISCONNECTED
+
+    def dropped(self, host: str, time_s: float) -> None:
+        """Record that a host's last session has closed without a logout, so that it may return."""
+        if host != self.user:
+            self._expects_until_s = time_s + RECONNECT_S
 
     def _confirm_failure(self, host: str, session: SessionTimes) -> None:
         """Record the suspected failover if its old host has not outlived the takeover for long."""

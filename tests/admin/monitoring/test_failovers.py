@@ -9,6 +9,7 @@ from pyiscsi_target.admin.control.requests import LiveRequest, Request
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.iscsi.constants import RESERVED_TAG
+from pyiscsi_target.scsi.monitoring import failovers as failover_watch
 from pyiscsi_target.server.transport.liveness import NO_RESPONSE_S
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
@@ -44,6 +45,30 @@ async def test_taking_a_cluster_offline_is_not_a_failover(tmp_path, end):
         await other.close()
         await page.live.until(lambda: not sessions)
         assert await failovers() == []
+
+
+@pytest.mark.parametrize(
+    ("logs_out", "is_late", "count"), [(False, False, 1), (False, True, 0), (True, False, 0)]
+)
+async def test_failover_is_recorded_if_the_survivor_reconnects_in_time(
+    tmp_path, monkeypatch, logs_out, is_late, count
+):
+    if is_late:
+        monkeypatch.setattr(failover_watch, "RECONNECT_S", 0)
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        owner, survivor = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]
+        await reserve_out(owner, REGISTER, 0, 1)
+        await reserve_out(survivor, REGISTER, 0, 2)
+        await reserve_out(owner, RESERVE, 1)
+        await owner.command(write_16(0, 1), data=bytes(512))
+        owner.close()
+        if logs_out:
+            await survivor.log_out()
+        survivor.close()
+        await live.until(lambda: not live.app.connections.sessions.by_key)
+        survivor = await live.log_in(initiator=f"{INITIATOR}2")
+        await reserve_out(survivor, PREEMPT, 2, 1)
+        assert len(live.app.status.report()["failovers"]) == count
 
 
 @pytest.mark.slow
