@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.server.local_addresses import address, private_network_of
+from pyiscsi_target.server.local_addresses import address, own_networks
 from tests.support.servers.server import ROOT
 from tests.support.system.network import ip, network_namespace
 from tests.support.system.process import run_tool
@@ -48,4 +48,4 @@ def test_a_private_network_has_its_real_addresses_and_route():
         assert address("0.0.0.0") == "10.1.0.5"
         ip("route add default via 10.2.0.1")
         assert address("0.0.0.0") == "10.2.0.5"
-        assert private_network_of("10.1.0.5") == "10.1.0.0/24"
+        assert str(own_networks()["10.1.0.5"]) == "10.1.0.0/24"

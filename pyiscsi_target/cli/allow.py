@@ -10,13 +10,14 @@ from ..admin.actions.inventory import source_of_denied
 from ..admin.actions.targets.access import Allow, AllowExactName
 from ..admin.control import ControlError, Json, ask
 from ..admin.control.command_line import command_line
-from ..config.iscsi_names import normalise
+from ..config.iscsi_names import is_shared_default, normalise
 from ..config.load import load_config
 from ..config.model import Config
 from ..iscsi.constants import LoginStatus
 from ..iscsi.target.login import NO_TARGET
 from ..server.access.acl import ConfiguredTargets
-from ..server.access.denied_logins import name_correction
+from ..server.access.denied_logins import entry_for, name_correction
+from ..util import shell
 from ..util.errors import UsageError
 from ..util.printable import one_line
 from .common import completion
@@ -85,7 +86,9 @@ def _allow_last(context: ActionContext, target: str | None, *, yes: bool) -> Non
     if target is None and login["target"] in config.targets:
         target = login["target"]
     target = require_target(config, context.file, target)
-    action = make(AllowExactName, {"initiator": login["initiator"], "target": target})
+    # Another host with the same name may be denied while the user reads the question.
+    entry = entry_for(login["initiator"], login["address"], [config.targets[target]])
+    action = make(AllowExactName, {"initiator": entry, "target": target})
     if not (yes or context.dry_run):
         click.confirm(f"{_describe(login)}\nAllow it on {target}?", abort=True, err=True)
     run_action(action, context)
@@ -190,10 +193,14 @@ def _print_denied(logins: list[Json], config: Path, *, as_json: bool) -> None:
         for login in logins
     ]
     print_table(("Initiator", "Address", "Denied at", "Target", "Reason", "Allowed now"), rows)
-    waiting = [login["initiator"] for login in logins if not login["admitted"]]
-    corrections = {name: name_correction(name) for name in waiting}
+    waiting = {(login["initiator"], login["address"]) for login in logins if not login["admitted"]}
+    corrections = {name: name_correction(name) for name, _ in sorted(waiting)}
     for name, correction in corrections.items():
         if correction is not None:
             echo(f"{name} cannot be allowed. {correction}")
     if None in corrections.values():
         echo(f"To allow one, run: {command_line('allow', str(config), 'INITIATOR')}")
+    for name, address in sorted(waiting):
+        if is_shared_default(name) and corrections[name] is None:
+            entry = shell.quote(entry_for(name, address, ()))
+            echo(f"Many machines share a name, so specify this initiator as {entry}.")

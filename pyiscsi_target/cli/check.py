@@ -23,7 +23,7 @@ from ..config.model import Config
 from ..config.pipe import base_dir_of
 from ..config.values import format_size
 from ..disks.file_checks import size_mismatch, unstable_device_paths
-from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
+from ..server.identity.clone_detection import remedy_for_copy, this_machine, why_copied
 from ..service.firewall import blocked_portals
 from ..state.store import DryRunStore, StateError
 from ..storage.formats import ImageFormat
@@ -133,7 +133,8 @@ def _copies(config: Config) -> Iterator[Message]:
         yield ("server", "state_dir"), str(error)
         return
     if why is not None:
-        yield ("server", "state_dir"), f"holds the disks' serial numbers, but {why}; {REMEDY}"
+        remedy = remedy_for_copy(config)
+        yield ("server", "state_dir"), f"holds the disks' serial numbers, but {why}; {remedy}"
 
 
 def _registrations(config: Config) -> Iterator[Message]:

@@ -8,6 +8,17 @@ MAX_NAME_BYTES = 223  # in UTF-8 (RFC 7143 section 4.2.7.2)
 
 EXAMPLE_IQN = "iqn.2026-11.lab.example:host"
 QEMU_IQN = "iqn.2008-11.org.linux-kvm"  # the default initiator name of every QEMU
+# Default initiator names that are the same on many machines, and the prefixes of others.
+_SHARED_NAMES = (
+    QEMU_IQN,
+    "iqn.2009-08.com.sun.virtualbox.initiator",
+    "iqn.2010-04.org.ipxe:00000000-0000-0000-0000-000000000000",  # a machine without a UUID
+)
+_SHARED_PREFIXES = (
+    "iqn.2007-10.com.github:sahlberg:libiscsi:",  # libiscsi's tools
+    "iqn.2010-11.libiscsi:",
+    "iqn.2026-11.org.pyiscsi-target:",  # the client, the validator and the benchmark
+)
 PREFIXES = ("iqn.", "eui.", "naa.")
 
 # Wildcards are excluded, so that a name is never mistaken for a pattern.
@@ -52,6 +63,11 @@ def normalise(name: str) -> str:
         return name.lower()
     mapped = (stringprep.map_table_b2(c) for c in name if not stringprep.in_table_b1(c))
     return unicodedata.normalize("NFKC", "".join(mapped))
+
+
+def is_shared_default(name: str) -> bool:
+    """Return whether many machines have this normalized initiator name by default."""
+    return name in _SHARED_NAMES or name.startswith(_SHARED_PREFIXES)
 
 
 def copied_names(text: str) -> list[str]:

@@ -57,6 +57,11 @@ class Source:
     deferred: dict[str, object] = field(default_factory=dict, compare=False, repr=False)
     """The file's [server] values that await a restart. The config itself has the running values."""
 
+    @property
+    def argument(self) -> str:
+        """The config in a suggested command: its path, or a placeholder if it has no file."""
+        return str(self.file or "CONFIG")
+
 
 DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
 

@@ -81,7 +81,7 @@ class KnownReservations:
                 disk=disk,
                 why=error if isinstance(error, StateError) else f"invalid document: {error!r}",
                 hint="commands are rejected until an initiator sends REPLACE LOST RESERVATION, or"
-                " you run: pyiscsi-target reservations CONFIG --clear-lost DISK",
+                " you run the command that `status` shows",
             )
             return State(lost=True)
         # PRGENERATION restarts at zero after a power loss (SPC-5 clause 6.16.2)

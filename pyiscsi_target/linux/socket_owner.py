@@ -69,6 +69,14 @@ def would_be_own_user(source: str) -> bool:
         return False
 
 
+def knows_owners() -> bool:
+    """Return whether `is_own_user` can tell this user from the machine's other users."""
+    try:
+        return _reports_owners()
+    except OSError:
+        return False
+
+
 def in_user_namespace() -> bool:
     """Return whether user IDs are translated, as in a rootless container, or may be."""
     try:

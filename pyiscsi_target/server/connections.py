@@ -29,7 +29,6 @@ from ..util.memory import keep_heap, trim_heap
 from ..util.rounding import div_round_up
 from ..util.tasks import periodically
 from ..util.threads import run_in_thread
-from .access.denied_logins import ALLOW_HINT
 from .blackhole import CutCable
 from .close_reason import CloseReason
 from .connection import Connection
@@ -276,7 +275,7 @@ class Connections:
             peer=peer,
             status=f"{status:04x}",
             reason=event.error,
-            hint=ALLOW_HINT if status == LoginStatus.AUTHORIZATION_FAILURE else None,
+            hint=self._running.allow_hint if status == LoginStatus.AUTHORIZATION_FAILURE else None,
         )
         if not peer.is_validator:
             self._running.denied_logins.add(

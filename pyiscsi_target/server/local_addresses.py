@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ..config.model import ServerConfig
 from ..config.own_addresses import has_address
-from ..config.values import Endpoint, parse_host
+from ..config.values import Endpoint, Network, parse_host
 
 _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default route matches
     "0.0.0.0": (socket.AF_INET, "192.0.2.1"),
@@ -18,13 +18,9 @@ NETWORK_INTERFACES = Path("/sys/class/net")
 CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")  # of Docker and of Podman
 
 
-def private_network_of(host: str) -> str | None:
-    """Return the network of one of this machine's addresses, if other private hosts share it."""
-    for interface in _interfaces():
-        network = interface.network
-        if str(interface.ip) == host and network.is_private and network.num_addresses > 1:
-            return str(network)
-    return None
+def own_networks() -> dict[str, Network]:
+    """Return the network of each of this machine's addresses."""
+    return {str(interface.ip): interface.network for interface in _interfaces()}
 
 
 def address(wildcard: str) -> str:

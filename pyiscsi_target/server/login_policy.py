@@ -18,7 +18,6 @@ from ..iscsi.target.login import NO_TARGET, LoginError, LoginOptions
 from ..iscsi.text import TEXT_VALUE_LENGTH
 from ..log import log_event
 from .access.acl import Address, credentials, engine_limits, parse_address
-from .access.denied_logins import ALLOW_HINT
 from .local_addresses import on_container_network
 from .portal import Peer, Portal
 from .running_config import RunningConfig
@@ -149,7 +148,7 @@ class PeerPolicy:
             initiator=initiator_name,
             peer=self._peer,
             reason=reason,
-            hint=ALLOW_HINT,
+            hint=self._running.allow_hint,
         )
         if not self._peer.is_validator:
             self._running.denied_logins.add(

@@ -12,6 +12,7 @@ from ..config.values import Endpoint
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.scheduling.rate_limits import RateLimit
 from ..scsi.target_device import TargetDevice
+from ..util.own_command import own_command
 from .access.acl import ConfiguredTargets, Source
 from .access.denied_logins import DeniedLogins
 from .identity.lun_history import LunDisks
@@ -48,6 +49,8 @@ class RunningConfig:
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
         self.denied_logins = DeniedLogins()
+        allow_last = own_command("allow", config.source.argument, "--last")
+        self.allow_hint = f"to allow it, run: {allow_last}"  # for the log
         self.validations = Validations()
         self.validator_access: ValidatorAccess | None = None
         self.find_target: FindTarget | None = None  # None if all targets are served here

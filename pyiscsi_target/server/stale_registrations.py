@@ -11,7 +11,7 @@ from ..log import log_event, never_raises
 from ..scsi.logical_unit import LogicalUnit, MappedNexus
 from ..scsi.reservations import Access
 from ..scsi.transport_ids import device_name
-from ..util import shell
+from ..util.own_command import own_command
 from .running_config import RunningConfig
 from .unfencing import advice_without_purge, blocked_hosts, unfenced_by_purge
 from .validations import Validations
@@ -58,10 +58,9 @@ def warn_of_stale_registrations(nexus: MappedNexus, running: RunningConfig) -> N
         return
     unfenced = unfenced_by_purge(running.units.values())
     for unit, port in stale:
-        advice = (  # a fenced host may reconnect before the operator reads this advice
-            "If it does not recover, and no fenced host is running, run:"
-            f" pyiscsi-target reservations CONFIG --purge {shell.quote(port)}"
-        )
+        purge = own_command("reservations", running.config.source.argument, "--purge", port)
+        # A fenced host may reconnect before the operator reads this advice.
+        advice = f"If it does not recover, and no fenced host is running, run: {purge}"
         if others := unfenced[port] - {initiator}:
             advice = advice_without_purge(others)
         log_event(

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shlex
 
 import pytest
 from click.testing import CliRunner
@@ -161,6 +162,28 @@ async def test_last_allows_the_most_recently_denied_initiator(tmp_path):
         await live.log_in(initiator=NODE_3)
         assert await discover(live, NODE_2)
         assert NODE_3 not in (await command("allow", path)).stdout
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "iqn.2008-11.org.linux-kvm",
+        "iqn.2009-08.com.sun.virtualbox.initiator",
+        "iqn.2007-10.com.github:sahlberg:libiscsi:iscsi-ls",
+    ],
+)
+async def test_all_advice_for_a_shared_default_name_includes_the_address(tmp_path, name):
+    path, entry = tmp_path / "config.toml", f"{name} at 127.0.0.1"
+    async with serving(config_of(tmp_path, targets={TARGET: {"initiators": []}}), tmp_path) as live:
+        with pytest.raises(LoginRefused):
+            await live.log_in(initiator=name)
+        for listing in ("status", "allow"):
+            assert shlex.quote(entry) in (await command(listing, path)).stdout
+        (event,) = live.events("login_denied")
+        _, *hint = shlex.split(event["hint"].partition("run: ")[2])
+        assert (await command(*hint, answer="y\n")).exit_code == 0
+        await live.log_in(initiator=name)
+    assert allowed(path) == [entry]
 
 
 @pytest.mark.parametrize(

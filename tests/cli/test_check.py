@@ -178,7 +178,7 @@ async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
     found = problems(tmp_path)
     assert found.keys() == {"disks.cut", "disks.lost"}
     assert "has been truncated" in found["disks.cut"]
-    assert "reservations CONFIG --clear-lost lost" in found["disks.lost"]
+    assert f"reservations {tmp_path / 'config.toml'} --clear-lost lost" in found["disks.lost"]
     for file in (tmp_path / "state").glob("identities*"):
         file.write_bytes(b"damaged")
     assert '"identities" cannot be read' in problems(tmp_path)["server.state_dir"]
@@ -210,7 +210,9 @@ async def test_check_advises_a_reload_once_the_path_of_a_moved_image_is_correcte
         disk.check_file()
         config_of(tmp_path, disks={"disk": {"path": "new.img"}})
         found = await asyncio.to_thread(problems, tmp_path)
-        assert found["disks.disk"].endswith("run: pyiscsi-target reload CONFIG")
+        assert found["disks.disk"].endswith(
+            f"run: pyiscsi-target reload {tmp_path / 'config.toml'}"
+        )
 
 
 def test_missing_state_directory_is_reported(tmp_path):

@@ -59,7 +59,8 @@ def make_serve():
 
 def windows_sample():
     Path("windows-cluster.toml").write_text(shipped_config("windows-cluster.toml"))
-    return Start("serve windows-cluster.toml", "windows-cluster.toml")
+    allow = "allow node1.lab.example node2.lab.example"
+    return Start("serve windows-cluster.toml", "windows-cluster.toml", before=(allow,))
 
 
 def serve_image():

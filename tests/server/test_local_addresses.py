@@ -1,27 +1,10 @@
-"""Which of the server's networks are private, and whether they belong to a container."""
+"""Whether the server's networks belong to a container."""
 
 import socket
 
-import ifaddr
 import pytest
 
 from pyiscsi_target.server import local_addresses
-from pyiscsi_target.server.local_addresses import private_network_of
-
-
-def test_only_private_networks_are_returned(monkeypatch):
-    found: list[tuple[str | tuple[str, int, int], int]] = [
-        ("127.0.0.1", 8),
-        ("192.168.7.9", 24),
-        ("11.0.0.5", 24),
-        ("10.8.0.2", 32),
-        (("fd12::5", 0, 0), 64),
-    ]
-    addresses = [ifaddr.IP(address, prefix, "eth0") for address, prefix in found]
-    adapter = ifaddr.Adapter("eth0", "eth0", addresses)
-    monkeypatch.setattr(ifaddr, "get_adapters", lambda: [adapter])
-    hosts = "192.168.7.9", "fd12::5", "11.0.0.5", "10.8.0.2"
-    assert [*map(private_network_of, hosts)] == ["192.168.7.0/24", "fd12::/64", None, None]
 
 
 @pytest.mark.parametrize(

@@ -10,12 +10,12 @@ from ...config.iscsi_names import QEMU_IQN
 from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint, User
 from ...iscsi.constants import ISCSI_PORT
-from ...linux.socket_owner import would_be_own_user
+from ...linux.socket_owner import knows_owners, would_be_own_user
 from ...server.local_addresses import (
     address,
     enabled_portals,
     on_container_network,
-    private_network_of,
+    own_networks,
     specific_endpoints,
 )
 from ...server.running_config import RunningConfig
@@ -89,26 +89,44 @@ def closed_target_lines(
     portal = _suggested(portals)
     if not target.initiators:
         yield "# No initiator can connect yet."
-    else:
+    elif knows_owners():
         yield f"# Only this user and root can connect, and only from this machine ({User.OWN})."
+    else:
+        yield f"# Every user of this machine can connect, but no other machine ({User.OWN})."
     if (own := _own_user_portal(target, portal)) is not None:
         yield "# QEMU"
         yield _qemu(_location(own), name, target)
     host = address(portal.host) if portal.host in _WILDCARDS else portal.host
     if host == "localhost" or ip_address(host).is_loopback:
         return
-    network = None if on_container_network() else private_network_of(host)
+    yield "# To allow a node, let it try to connect, and then run:"
+    yield f"{allow_command} --last"
     if target.chap:
         yield "# To allow the computers on a network that have the CHAP secret:"
     else:
         yield "# To let every computer on a network read and write the disks, without CHAP:"
-    if network is None:
-        yield "# Replace NETWORK with the nodes' network, such as 192.168.1.0."
-    yield f"{allow_command} {network or 'NETWORK/24'}"
+    yield "# Replace NETWORK with the nodes' network, such as 192.168.1.0."
+    yield f"{allow_command} NETWORK/24"
 
 
 def _suggested(portals: Sequence[Endpoint]) -> Endpoint:
     return min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
+
+
+def _in_allowed_network(
+    target: TargetConfig, default: Endpoint, portals: Sequence[Endpoint]
+) -> Endpoint:
+    """Return a portal on a network from which the target allows logins, preferably `default`."""
+    allowed = [rule.network for rule in target.initiators if rule.network is not None]
+    allows_any_address = any(rule.address is None for rule in target.initiators)
+    networks = own_networks()
+    for portal in (default, *specific_endpoints(portals)):
+        own = networks.get(portal.host)
+        if own is None or own.is_link_local or (own.is_loopback and allows_any_address):
+            continue
+        if any(own.overlaps(network) for network in allowed if network.version == own.version):
+            return portal
+    return default
 
 
 def _own_user_portal(target: TargetConfig, portal: Endpoint) -> Endpoint | None:
@@ -175,6 +193,8 @@ def _instructions(
     is_guess = portal.host in _WILDCARDS and on_container_network()
     if portal.host in _WILDCARDS:
         portal = Endpoint(outer_host or _UNKNOWN if is_guess else address(portal.host), portal.port)
+    if not is_guess:
+        portal = _in_allowed_network(target, portal, portals)
     location = _location(portal)
     rule, chap = suggested_chap(target)
     required = {"Header": target.header_digest, "Data": target.data_digest}
@@ -207,7 +227,7 @@ def _instructions(
     windows = _windows(name, portal, login, has_two_gateways)
     linux = _linux(name, location, login, has_two_gateways)
     qemu = _qemu(location, name, target)
-    qemu_title = "QEMU" if allows_qemu else f"QEMU, after you allow its initiator name: {QEMU_IQN}"
+    qemu_title = "QEMU" if allows_qemu else f'QEMU, after you allow "{QEMU_IQN} at ITS_ADDRESS"'
     if own_user_portal is not None and not allows_qemu:
         qemu = _qemu(_location(own_user_portal), name, target)
         qemu_title = "QEMU, on the server, as the server's user or root"

@@ -111,7 +111,7 @@ async def _require_no_only_copy(disks: ServedDisks, names: Collection[str]) -> N
     for disk in filter(None, map(disks.by_name.get, names)):
         # A disk that has lost its image is not restored, even with `force`.
         if disk.only_copies and all(file.is_parent for file in disk.lost_files):
-            config = str(disk.full_config.source.file or "CONFIG")
+            config = disk.full_config.source.argument
             rescue = Remedy("Rescue the disk", "rescue", {"disk": disk.name}, config)
             predicate = (
                 f"was not changed, because the server has the only copy of {disk.only_copies[0]}"

@@ -47,6 +47,7 @@ from ...storage.images.orphans import parents_of
 from ...util.errors import ExpectedError
 from ...util.files import open_file
 from ..control import ControlError, Json, NotRunning, ask
+from ..control.command_line import command_line
 from .web_process import Https, web_listeners
 
 _STATE_DIR = ("server", "state_dir")
@@ -251,10 +252,12 @@ def _problem(
             return str(error)
     except StorageError as error:
         return str(error)
+    file = disk.full_config.source.argument
     if disk.unit.reservations.lost:
+        clear = command_line("reservations", file, "--clear-lost", disk.name)
         return (
             "its reservations are lost because their files in state_dir are damaged; restore them"
-            f" from a backup, or run: pyiscsi-target reservations CONFIG --clear-lost {disk.name}"
+            f" from a backup, or run: {clear}"
         )
     running = served.get(disk.name)
     if running is None or not running["problem"]:
@@ -262,7 +265,7 @@ def _problem(
     if os.path.realpath(running["path"]) != os.path.realpath(disk.path or disk.config.path):
         return (
             f"the running server still uses the old path {running['path']}; to apply the new one,"
-            " run: pyiscsi-target reload CONFIG"
+            f" run: {command_line('reload', file)}"
         )
     return f"the running server reports: {running['problem']}"
 

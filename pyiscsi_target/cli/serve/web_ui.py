@@ -17,9 +17,9 @@ from ...log import LogFormat, log_event
 from ...server.portal import ONLY_COPY_WARNING, is_port_conflict
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
+from ...util.own_command import own_command
 from ..common.output import echo
 from ..web import SETUP_LINK_LIMITS, address_notes
-from .own_command import own_command
 
 WEB_RETRY_S = 1.0
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from ...config.iscsi_names import QEMU_IQN, check_form, copied_names, normalise
+from ...config.iscsi_names import check_form, copied_names, is_shared_default, normalise
 from ...config.model import Config, TargetConfig
 from ...config.own_addresses import has_address
 from ...iscsi.constants import LoginStatus
@@ -21,7 +21,6 @@ from .acl import Source
 DENIED_LOGINS_MAX = 64
 # How long a dismissal lasts. Initiators retry every few seconds, which would otherwise undo it.
 DISMISSED_S = 24 * 3600.0
-ALLOW_HINT = "to allow it, run: pyiscsi-target allow CONFIG --last"
 # For these statuses, the config shows whether a login would still be denied. An entry with any
 # other status is removed when the config changes, and returns with the initiator's next attempt.
 _CHECKED = frozenset(
@@ -82,11 +81,11 @@ def name_correction(initiator: str) -> str | None:
 def entry_for(initiator: str, address: str, targets: Iterable[TargetConfig]) -> str:
     """Return the entry that allows a denied initiator on one of `targets`.
 
-    If `me@localhost` has kept out another local user or a QEMU, the entry includes the address.
-    The name alone could open the target to everyone, because every QEMU has the same default name.
+    The entry includes the address if the name alone would allow other machines too: if it is a
+    default that they share, or if `me@localhost` has kept out another local user.
     """
-    needs_address = initiator == QEMU_IQN or has_address(address)
-    if needs_address and any(target.lists_own_user for target in targets):
+    is_other_user = has_address(address) and any(target.lists_own_user for target in targets)
+    if is_other_user or is_shared_default(initiator):
         return f"{initiator} at {address}"
     return initiator
 

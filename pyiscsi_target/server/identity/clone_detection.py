@@ -24,6 +24,7 @@ from ...config.model import Config
 from ...disks.identity.document import seeds_of
 from ...log import log_event
 from ...state.store import DamagedState, Document, DryRunStore, StateError, StateReader, StateStore
+from ...util.own_command import own_command
 from ...util.threads import run_in_thread
 from ..local_addresses import in_container
 
@@ -32,11 +33,6 @@ DOCUMENT = "place"
 _MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 _NETWORK_CARDS = Path("/sys/class/net")
 _PERMANENT = "0"  # NET_ADDR_PERM in linux/netdevice.h: the card's own address
-
-REMEDY = (
-    "initiators treat disks with the same identity as one disk; if this is a copy, disconnect the"
-    " initiators, stop the server and run: pyiscsi-target disk new-identity --all --config CONFIG"
-)
 
 _log = logging.getLogger(__name__)
 
@@ -153,6 +149,14 @@ def has_original(config: Config) -> bool:
         return False
 
 
+def remedy_for_copy(config: Config) -> str:
+    command = own_command("disk", "new-identity", "--all", "--config", config.source.argument)
+    return (
+        "initiators treat disks with the same identity as one disk; if this is a copy, disconnect"
+        f" the initiators, stop the server and run: {command}"
+    )
+
+
 async def warn_of_copy(store: StateStore, config: Config) -> None:
     """Log a warning if the state directory appears to be a copy. Replace a damaged record.
 
@@ -174,7 +178,8 @@ async def warn_of_copy(store: StateStore, config: Config) -> None:
         log_event(_log, logging.WARNING, "place_not_stored", reason=error)
         return
     if why is not None:
-        log_event(_log, logging.WARNING, "identities_copied", reason=why, hint=REMEDY)
+        remedy = remedy_for_copy(config)
+        log_event(_log, logging.WARNING, "identities_copied", reason=why, hint=remedy)
 
 
 def _is_other_machine(before: list[str], now: list[str]) -> bool:

@@ -7,8 +7,8 @@ import pytest
 
 from pyiscsi_target.admin.control.requests import ConnectRequest
 from pyiscsi_target.admin.handlers import connect_commands as module
-from pyiscsi_target.admin.handlers.connect_commands import connect_lines
-from pyiscsi_target.config.model import ChapConfig, Config, TargetConfig
+from pyiscsi_target.admin.handlers.connect_commands import closed_target_lines, connect_lines
+from pyiscsi_target.config.model import ChapConfig, Config, InitiatorRule, TargetConfig
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.server import local_addresses
 from pyiscsi_target.server.running_config import RunningConfig
@@ -53,6 +53,38 @@ def test_note_lists_the_other_addresses(monkeypatch, portals, others):
     assert [line.rpartition(": ")[2] for line in lines if "addresses: " in line] == others
 
 
+@pytest.mark.parametrize(
+    ("allowed", "host"),
+    [
+        (["192.168.122.0/24"], "192.168.122.1"),
+        (["iqn.2008-11.org.linux-kvm at 192.168.122.7", f"{NAME}-node"], "192.168.122.1"),
+        (["192.168.122.0/24", "10.1.2.0/24"], "10.1.2.3"),
+        (["0.0.0.0/0"], "10.1.2.3"),
+        (["172.16.0.0/12", "fe80::/10"], "10.1.2.3"),
+        (["127.0.0.1"], "127.0.0.1"),
+        (["127.0.0.1", f"{NAME}-node"], "10.1.2.3"),
+        (["fd12::/64"], "fd12::5"),
+    ],
+)
+def test_commands_use_an_address_in_an_allowed_network(monkeypatch, allowed, host):
+    local = "127.0.0.1/8", "192.168.122.1/24", "10.1.2.3/24", "fe80::1/64", "fd12::5/64"
+    monkeypatch.setattr(local_addresses, "_interfaces", lambda: map(ip_interface, local))
+    target = TargetConfig(initiators=tuple(map(InitiatorRule.from_str, allowed)))
+    lines = connect_lines(NAME, target, [Endpoint("0.0.0.0", 3260), Endpoint("::", 3260)])
+    assert f"New-IscsiTargetPortal -TargetPortalAddress {host}" in lines
+
+
+@pytest.mark.parametrize(("knows_owners", "who"), [(True, "Only this user"), (False, "Every user")])
+def test_closed_target_says_who_can_connect_and_guesses_no_network(monkeypatch, knows_owners, who):
+    monkeypatch.setattr(module, "knows_owners", lambda: knows_owners)
+    monkeypatch.setattr(local_addresses, "_interfaces", lambda: [ip_interface("10.1.2.3/24")])
+    target = TargetConfig.model_validate({"initiators": ("me@localhost",)})
+    lines = [*closed_target_lines(NAME, target, [Endpoint("0.0.0.0", 3260)], "allow")]
+    assert who in lines[0]
+    commands = [line for line in lines if line.startswith("allow")]
+    assert commands == ["allow --last", "allow NETWORK/24"]
+
+
 def test_the_secret_is_not_shown(tmp_path):
     file = tmp_path / "file"
     file.write_text("never-shown-1")
@@ -83,9 +115,7 @@ def test_commands_include_the_chap_user_of_an_initiator_rule(tmp_path):
 def test_commands_warn_if_qemu_is_not_allowed(initiator, told):
     target = TargetConfig.model_validate({"initiators": (initiator,)})
     lines = connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])
-    assert (
-        any("allow its initiator name: iqn.2008-11.org.linux-kvm" in line for line in lines) is told
-    )
+    assert any('allow "iqn.2008-11.org.linux-kvm at ' in line for line in lines) is told
 
 
 @pytest.mark.parametrize(

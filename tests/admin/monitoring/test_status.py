@@ -104,7 +104,7 @@ async def test_stale_registration_is_reported_and_logged(tmp_path):
         port = f"{INITIATOR},i,0x{ISID.hex()}"
         (event,) = live.events("registration_left")
         assert (event["disk"], event["port"]) == ("disk", port)
-        assert f"reservations CONFIG --purge {port}" in event["hint"]
+        assert f"reservations {tmp_path / 'config.toml'} --purge {port}" in event["hint"]
         assert (await status(live))["disks"][0]["left_registrations"] == [port]
         await new.log_out()
         await live.log_in(isid=ISID)  # the original port reconnects

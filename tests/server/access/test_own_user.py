@@ -16,15 +16,14 @@ import pyiscsi_target
 from pyiscsi_target.admin.control import ControlError, NotRunning, ask
 from pyiscsi_target.admin.control.names import expand_initiator
 from pyiscsi_target.admin.hosting.web_process import token_of
-from pyiscsi_target.cli.serve.own_command import own_command
 from pyiscsi_target.client import LoginRefused
-from pyiscsi_target.config.iscsi_names import QEMU_IQN
 from pyiscsi_target.config.load import load_config, warnings_of
 from pyiscsi_target.demo import server as demo_server
 from pyiscsi_target.iscsi.pdu import AsyncMessage
 from pyiscsi_target.server.access.acl import ConfiguredTargets, Source
 from pyiscsi_target.server.access.denied_logins import entry_for
 from pyiscsi_target.state.store import StateStore
+from pyiscsi_target.util.own_command import own_command
 from tests.support.frontends.commands import listed, result_of, succeeds
 from tests.support.protocol.peer import INITIATOR, Peer
 from tests.support.servers import server as processes
@@ -139,11 +138,8 @@ async def test_denying_this_user_warns_of_a_loopback_network(tmp_path):
     assert "127.0.0.0/8" in warnings[0]
 
 
-@pytest.mark.parametrize(
-    ("name", "entry"), [(QEMU_IQN, f"{QEMU_IQN} at 192.0.2.7"), (INITIATOR,) * 2]
-)
-def test_neighbor_is_allowed_by_its_name_unless_every_qemu_has_that_name(tmp_path, name, entry):
-    assert entry_for(name, "192.0.2.7", lab(tmp_path, ME).targets.values()) == entry
+def test_neighbor_is_allowed_by_its_name_alone(tmp_path):
+    assert entry_for(INITIATOR, "192.0.2.7", lab(tmp_path, ME).targets.values()) == INITIATOR
 
 
 @pytest.mark.parametrize(("word", "advice"), [("AT", "single argument"), ("me", ME)])

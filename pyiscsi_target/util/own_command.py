@@ -5,7 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from ...util import shell
+from . import shell
 
 _PROGRAM = "pyiscsi-target"
 
