@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import click
 
-from ..admin.actions.backups.twins import require_unambiguous
+from ..admin.actions.backups.twins import inherit_backups, require_unambiguous
 from ..admin.control.command_line import command_line
 from ..admin.hosting.file_advice import space_limit_warnings
-from ..backup.destination import local_directory
+from ..backup.destination import Backup, local_directory
 from ..backup.manifest import CONFIG
 from ..backup.originals import is_original
 from ..backup.restore.server import RestoreOptions
@@ -112,7 +112,10 @@ def restore(
         echo(f"{directory / CONFIG} will be restored from {restored.backup}.")
         echo("This was a dry run; nothing was changed.")
     else:
-        for key, why in space_limit_warnings(load_config(directory / CONFIG), directory):
+        config = load_config(directory / CONFIG)
+        if not as_copy:
+            inherit_backups(config, [Backup.load(restored.backup)])
+        for key, why in space_limit_warnings(config, directory):
             inform(logging.WARNING, f"{spell(key)}: {why}.")
         echo(f"Restored {directory / CONFIG} from {restored.backup}. To start the server, run:")
         echo(command_line("serve", str(directory / CONFIG)))

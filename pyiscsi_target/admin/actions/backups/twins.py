@@ -1,7 +1,7 @@
 """What commands do about the backups of a twin, which `owners_of` recognizes. Everything blocks."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -9,13 +9,23 @@ from ....backup.destination import SPARED, Backup, backups_in, is_backup
 from ....backup.manifest import write_private
 from ....backup.retention import expired
 from ....config.model import Config
+from ....state.store import StateReader
 from ....storage.base import StorageError, StorageFault
 from ....util.durability import sync_directory
 from ....util.errors import ExpectedError
 from ....util.files import remove_tree
 from ....util.os_errors import reason
 from ....util.remedy import Remedy
-from ...monitoring.alerts.last_backups import Owner, backups_of, is_marked, owners_of, report
+from ...monitoring.alerts.last_backups import (
+    Owner,
+    backups_of,
+    destinations_of,
+    is_marked,
+    load_results,
+    owners_of,
+    report,
+    try_report,
+)
 from ..context import ActionContext
 
 
@@ -98,6 +108,22 @@ def disputed_backups(config: Config, folder: Path) -> dict[Backup, Owner]:
         for backup, owner in owners.items()
         if owner is Owner.TWIN or is_marked(backup)
     }
+
+
+def inherit_backups(config: Config, backups: Iterable[Backup]) -> None:
+    """Let a recovered server know the newest backup in the destinations of `backups`.
+
+    It has lost the IDs of its backups, and could otherwise not recognize a twin's later ones.
+    """
+    known = destinations_of(config, load_results(StateReader(config.server.state_dir)))
+    for destination in {backup.path.parent for backup in backups}:
+        with suppress(StorageError):
+            owners = owners_of(config, backups_in(destination))
+            own = [backup for backup in owners if owners[backup] is not Owner.TWIN]
+            ids = [backup.manifest.id for backup in own[:1] if backup.manifest]
+            is_unused = destination not in known  # a report would add it to the destinations
+            state_dir = config.server.state_dir
+            try_report(state_dir, destination, backup_ids=[*filter(None, ids)], forget=is_unused)
 
 
 def forget_twins(context: ActionContext, config: Config, disputed: dict[Backup, Owner]) -> None:

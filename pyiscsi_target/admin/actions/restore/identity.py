@@ -15,6 +15,7 @@ from ....util.errors import UsageError
 from ...control.command_line import command_line
 from ...control.requests import describe_disks
 from ..action import Action, Button, Text
+from ..backups.twins import inherit_backups
 from ..configs import listed, require_disk
 from ..context import ActionContext, Outcome, change
 from ..result_lines import NextStep
@@ -98,6 +99,8 @@ class RestoreIdentity(Action):
         if context.dry_run:
             outcome = Outcome(changes=tuple(changes), harmful=tuple(response["harmful"]))
             return outcome.with_result(disks=[*lost])
+        if not self.keep_current:
+            inherit_backups(config, backups)
         return Outcome(tuple(lines)).with_result(disks=[*lost])
 
 

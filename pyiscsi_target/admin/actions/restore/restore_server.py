@@ -40,6 +40,7 @@ from ...hosting import requirements
 from ...hosting.grants.plan import image_needs
 from ..action import Action, Button, FormField, Text
 from ..backups.backups import Folder
+from ..backups.twins import inherit_backups
 from ..backups.web_backups import is_permitted, outside_config, require_permitted_backup
 from ..configs import listed
 from ..context import ActionContext, Outcome
@@ -144,7 +145,10 @@ class RestoreServer(Action):
         named = {path: access for file in files for path, access in image_needs(file).items()}
         add = partial(_add_server, state=facts.state)
         planner = Planner(context, facts, choices)
-        return Recovery(context, planner.plan, add, named).run(facts.backups)
+        outcome = Recovery(context, planner.plan, add, named).run(facts.backups)
+        if not context.dry_run:
+            inherit_backups(context.load(), facts.backups)
+        return outcome
 
     def _choices(self, context: ActionContext) -> Choices:
         use, directories, permitted = {}, {}, []

@@ -444,6 +444,30 @@ def test_server_is_not_recovered_from_a_twin_by_default(shared, has_state):
     run("backups", "restore-server", lab.config, lab.backups()[0])
 
 
+@pytest.mark.parametrize("road", ["restore-server", "restore-identity", "restore"])
+def test_recovered_server_recognizes_a_twin_before_its_own_first_backup(tmp_path, road):
+    lab = new_lab(tmp_path)
+    lab.back_up()
+    lab.back_up()
+    first, _ = lab.backups()
+    shutil.rmtree(lab.state_dir)
+    if road == "restore-server":
+        EmptySetup({}).write(lab.directory)
+        run("backups", road, lab.config, first)
+    elif road == "restore-identity":
+        run("settings", "change", lab.config, "--set", f"backup_folder={lab.destination}")
+        run("backup", lab.config, tmp_path / "elsewhere")  # generates another identity
+        run("backups", road, lab.config, "--disk", "a")
+    else:
+        shutil.rmtree(lab.directory)
+        run(road, first, lab.directory, "--yes")
+    copy_lab(lab)
+    with as_copy(lab):
+        lab.back_up()
+    refusal = run("backups", "restore", lab.config, lab.destination, "a", status=1)
+    assert "a copy of the server" in refusal
+
+
 def test_restore_without_a_config_does_not_pass_a_marked_backup(shared):
     shared.back_up(status=1)
     assert shared.restored(status=1) is None
