@@ -162,6 +162,17 @@ async def test_removing_a_target_keeps_a_secret_that_others_may_share(tmp_path):
     assert (tmp_path / "config.chap-secret").exists()
 
 
+async def test_removing_a_target_prints_the_command_that_rebuilds_it_with_its_iqn(tmp_path):
+    file = tmp_path / "config.toml"
+    config_of(tmp_path)
+    preview = await succeeds("target", "remove", file, "disks", "--dry-run")
+    assert "target add" not in preview.output
+    removed = await succeeds("target", "remove", file, "disks")
+    (command,) = re.findall("run: pyiscsi-target (.*)", removed.stdout)
+    await succeeds(*shlex.split(command))
+    assert list(load_config(file).targets) == [TARGET]
+
+
 @pytest.mark.slow
 async def test_a_disabled_target_keeps_its_settings(tmp_path):
     file = tmp_path / "config.toml"
