@@ -1,7 +1,7 @@
 """The messages between two gateways, which run different versions during an upgrade.
 
-Each side ignores unknown fields and requires only those of version 1. A later version may add
-fields, but must keep sending those of version 1.
+Each side ignores unknown fields. A release may add fields, but must not require them of the
+previous release, and must keep sending the fields that the previous release requires.
 """
 
 from collections.abc import Mapping
@@ -9,8 +9,6 @@ from dataclasses import asdict, dataclass
 from typing import Any, Self
 
 from .digests import Difference, Digests
-
-VERSION = 2  # version 1 had no version field and did not compare CHAP secrets
 
 Message = dict[str, Any]
 
@@ -32,7 +30,6 @@ class Answer:
 
     def encode(self) -> Message:
         return {
-            "version": VERSION,
             "sessions": self.sessions,
             "reached": list(self.reached),
             "reached_s": list(self.reached.values()),
@@ -45,13 +42,13 @@ class Answer:
     def decode(cls, message: Message) -> Self:
         if "sessions" not in message:  # the owner is a server without [gateways] in its config
             return cls(0, {}, Difference("gateways", is_harmful=True))
-        differs, reached = message["differs"], message["reached"]
+        differs = message["differs"]
         return cls(
             message["sessions"],
-            dict(zip(reached, message.get("reached_s") or [0.0] * len(reached), strict=True)),
+            dict(zip(message["reached"], message["reached_s"], strict=True)),
             Difference(differs["key"], differs["is_harmful"]) if differs else None,
             message["is_leaving"],
-            frozenset(message.get("silent", ())),
+            frozenset(message["silent"]),
         )
 
 
@@ -61,7 +58,7 @@ def question(name: str, digests: Digests, *, in_full: bool, hand_over: str | Non
     `in_full` includes all digests, so that the active gateway can find the key that differs.
     `hand_over` requests a handover, and gives its condition.
     """
-    asked: Message = {"version": VERSION, "from": name, "digest": digests.sum}
+    asked: Message = {"from": name, "digest": digests.sum}
     if digests.passwords is not None:
         asked["passwords"] = digests.sum_of_passwords
     if in_full:
@@ -80,4 +77,4 @@ def difference(asked: Mapping[str, Any], own: Digests) -> Difference | None:
         return None
     if (theirs := asked.get("digests")) is None:
         return UNKNOWN
-    return own.difference(Digests(theirs["disks"], theirs["others"], asked.get("password_digests")))
+    return own.difference(Digests(theirs["disks"], theirs["others"], asked["password_digests"]))

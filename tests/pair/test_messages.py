@@ -1,6 +1,6 @@
 """Messages between two gateways during a rolling upgrade.
 
-`OLD_QUESTION` and `OLD_ANSWER` come from release 651490b, whose messages have no version.
+`OLD_QUESTION` and `OLD_ANSWER` come from release 5ab7e521.
 """
 
 from pyiscsi_target.config.load import load_config
@@ -10,8 +10,11 @@ from tests.support.servers.server import toml_document
 
 TARGET = "iqn.2026-11.example.test:disks"
 OLD_QUESTION = {
+    "version": 2,
     "from": "b",
     "digest": "ff2ddf78eda5e565",
+    "passwords": "44136fa355b3678a",
+    "password_digests": {},
     "digests": {
         "disks": {
             "disks.data.naa": "a718a7f8f0404cee",
@@ -34,11 +37,21 @@ OLD_QUESTION = {
 }
 OLD_ANSWER = {
     "address": "v2:192.0.2.1:0/1",
+    "version": 2,
     "sessions": 1,
     "reached": ["iqn.2026-11.example.test:host"],
+    "reached_s": [2.5],
     "differs": {"key": "disks.data.path", "is_harmful": True},
     "is_leaving": False,
+    "silent": ["iqn.2026-11.example.test:saved"],
 }
+UNREAD = {"address", "version"}  # no gateway reads these in `pair/messages.py`
+ANSWER = Answer(
+    1,
+    {"iqn.2026-11.example.test:host": 2.5},
+    Difference("disks.data.path", is_harmful=True),
+    silent=frozenset({"iqn.2026-11.example.test:saved"}),
+)
 
 
 def digests(folder, key=None):
@@ -82,21 +95,16 @@ def test_older_standby_with_the_same_config_shows_no_difference(tmp_path):
 
 
 def test_messages_keep_the_fields_that_an_older_gateway_needs(tmp_path):
-    """It passes `digests` and `differs` to classes that accept no other fields."""
     message = question("b", digests(tmp_path, "00"), in_full=True, hand_over=None)
-    assert OLD_QUESTION.items() <= message.items()
-    answer = Answer(1, {"host": 2.5}, Difference("disks.data.path", is_harmful=True))
-    encoded = answer.encode()
-    assert OLD_ANSWER.keys() - {"address"} <= encoded.keys()
-    assert encoded["differs"] == OLD_ANSWER["differs"]
+    for old, new in (OLD_QUESTION, message), (OLD_ANSWER, ANSWER.encode()):
+        for field in old.keys() - UNREAD:
+            assert new[field] == old[field]
 
 
-def test_answer_of_an_older_gateway_is_decoded():
-    answer = Answer.decode(OLD_ANSWER)
-    assert answer.differs == Difference("disks.data.path", is_harmful=True)
-    assert not answer.silent
-    newer = {**OLD_ANSWER, "version": 9, "differs": {**OLD_ANSWER["differs"], "since": 1}, "new": 1}
-    assert Answer.decode(newer) == answer
+def test_answer_is_decoded_whatever_other_fields_it_has():
+    assert Answer.decode(OLD_ANSWER) == ANSWER
+    newer = {**OLD_ANSWER, "differs": {**OLD_ANSWER["differs"], "since": 1}, "new": 1}
+    assert Answer.decode(newer) == ANSWER
 
 
 def test_different_chap_secret_is_identified_from_the_full_digests(tmp_path):
