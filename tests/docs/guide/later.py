@@ -11,6 +11,7 @@ import textwrap
 import tomllib
 
 from tests.docs.guide.chapters import CHAPTERS, ELSEWHERE, SERVE, STEP, TEXTS, commands_of
+from tests.docs.guide.lab import TARGET
 
 
 async def follow_blocks(text, lab):
@@ -98,6 +99,40 @@ async def move_server(text, lab):
     await lab.run(block(text, "On the same machine"))
 
 
+async def copy_lab(text, lab):
+    """The copy changes, and the original does not."""
+    await lab.stop()
+    await lab.run(f"cp -a ~/iscsi ~/copy; cd ~/copy\n{inline(text, 'disk new-identity --all')}")
+    await lab.start()
+
+
+async def rebuild_lab(text, lab):
+    async def run(arguments, **placeholders):
+        await lab.run(inline(text, arguments, **placeholders, IQN=TARGET))
+
+    await lab.nodes.perform("disconnect")
+    removal = await lab.run("pyiscsi-target target remove cluster --ignore-reservations")
+    (printed,) = re.findall("run: (.*)", removal)
+    await lab.run(printed)
+    secret = inline(text, "target secret --target IQN --stdin", IQN=TARGET)
+    await lab.run(f"secret=$(cat config.chap-secret); echo $secret | {secret}")
+    attach = "disk attach IMAGE --name NAME --target IQN --lun LUN"
+    for lun, disk in enumerate(("quorum", "data", "logs")):
+        await run(attach, IMAGE=f"disks/{disk}.vhdx", NAME=disk, LUN=str(lun))
+    for node in ("node1", "node2"):
+        await run("allow INITIATOR --target IQN", INITIATOR=f"{node}.lab.example")
+
+
+async def serve_whole_backup(text, lab):
+    commands = block(text, "On the server").rstrip()
+    await lab.run(
+        f"{commands} --ready-file ~/ready.json >~/copy.log 2>&1 &\n"
+        "while kill -0 $! && [ ! -f ~/ready.json ]; do sleep 0.1; done\n"
+        "pyiscsi-target stop ~/backup-copy/config.toml; wait $!"
+    )
+    assert f"{TARGET}-copy" in await lab.run("grep 3261 ~/copy.log")
+
+
 async def manage_disks(text, lab):
     await lab.run("pyiscsi-target disk create archive.vhdx --size 1GiB")
     await lab.run(block(text, "On the server, with your own image"))
@@ -116,8 +151,9 @@ async def convert_images(text, lab):
 
 async def upgrade(text, lab):
     """Restart the same version, without pipx and systemd."""
+    await lab.run(re.sub("(?m)^pipx .*", "", block(text, "On the server")))
     await lab.stop()
-    await lab.run(re.sub("(?m)^(sudo|pipx) .*", "", block(text, "On the server")))
+    await lab.run(re.sub("(?m)^sudo .*", "", block(text, "On the same machine")))
     await lab.start()
 
 
@@ -183,7 +219,10 @@ STORIES = {
     "how-to/manage-disks.md": manage_disks,
     "how-to/move-disk.md": move_disk_with_child,
     "how-to/move-server.md": move_server,
+    "how-to/move-server.md#Copying a lab": copy_lab,
+    "how-to/move-server.md#Rebuilding a lab": rebuild_lab,
     "how-to/recover-files.md": recover_files,
+    "how-to/recover-files.md#Serving a whole backup next to the lab": serve_whole_backup,
     "how-to/upgrading.md": upgrade,
 }
 
