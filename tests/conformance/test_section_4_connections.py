@@ -1,4 +1,17 @@
-"""RFC 7143: sessions with several connections. These tests use only the wire."""
+"""RFC 7143: sessions with several connections. These tests use only the wire.
+
+LIO in Linux 6.1 passes the tests for joining, ordering, allegiance, a session's logout and
+reinstatement, and a lost connection. In the others, it differs from RFC 7143:
+
+- 4.2.3.3: A reset waits for the commands that it has overtaken. LIO responds immediately.
+- 4.2.2.3.3: The response to a reset is fenced. LIO does not wait for the other connection.
+- 11.5.1: ABORT TASK counts a command that has not arrived as received. LIO responds that the task
+  does not exist.
+- 11.14.5: The logout of a connection with tasks leaves a unit attention. LIO closes the connection,
+  but reports nothing.
+- 6.3.4: A connection of a full session can be reinstated. LIO counts both connections, and denies
+  the login.
+"""
 
 import asyncio
 
