@@ -6,7 +6,9 @@ second machine, has a function in `STORIES`, which takes the commands from the p
 """
 
 import re
+import shlex
 import shutil
+import sys
 import textwrap
 import tomllib
 
@@ -124,11 +126,14 @@ async def rebuild_lab(text, lab):
 
 
 async def serve_whole_backup(text, lab):
-    commands = block(text, "On the server").rstrip()
+    restore, serve = block(text, "On the server").splitlines()[1:]
+    await lab.run(restore)
+    # `lab.run` would stop the lab's server first, and its forked commands cannot run a server.
+    serve = serve.replace("pyiscsi-target", f"{shlex.quote(sys.executable)} -m pyiscsi_target")
     await lab.run(
-        f"{commands} --ready-file ~/ready.json >~/copy.log 2>&1 &\n"
+        f"{serve} --ready-file ~/ready.json >~/copy.log 2>&1 &\n"
         "while kill -0 $! && [ ! -f ~/ready.json ]; do sleep 0.1; done\n"
-        "pyiscsi-target stop ~/backup-copy/config.toml; wait $!"
+        "kill $!; wait $!"
     )
     assert f"{TARGET}-copy" in await lab.run("grep 3261 ~/copy.log")
 
