@@ -7,7 +7,7 @@ per name, address and target. When it is full, the address with the most entries
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...config.iscsi_names import check_form, copied_names, is_shared_default, normalise
 from ...config.model import Config, TargetConfig
@@ -33,6 +33,7 @@ _CHECKED = frozenset(
     )
 )
 _NOT_FOUND = LoginStatus.NOT_FOUND.name.lower()
+_NOT_ALLOWED = LoginStatus.AUTHORIZATION_FAILURE.name.lower()
 
 _Key = tuple[str, str, str]  # initiator, address, target
 
@@ -161,14 +162,19 @@ class DeniedLogins:
         """Remove the entries that a config change may have resolved.
 
         Entries that can be checked against the config (`_CHECKED`) are kept, unless their target
-        has been created or removed, which changes the reason. A retry then records the new one.
+        has been created or removed, which changes the reason. A retry then records the new one. An
+        initiator that only came before its target stays listed, so that it can be allowed.
         """
         for key, login in list(self._logins.items()):
             target = normalise(login.target)
             is_same_target = before.targets.get(target) == after.targets.get(target)
             is_checked = login.initiator and login.status in _CHECKED
             is_outdated = _exists(target, before) != _exists(target, after)
-            if is_outdated or not (
+            came_early = is_outdated and _exists(target, after)
+            if came_early and login.status in (_NOT_FOUND, _NOT_ALLOWED):
+                reason = "the target did not exist yet"
+                self._logins[key] = replace(login, reason=reason, status=_NOT_ALLOWED)
+            elif is_outdated or not (
                 is_checked or (is_same_target and before.server == after.server)
             ):
                 del self._logins[key]

@@ -1,4 +1,4 @@
-"""The alert for a denied login ends when a config change makes its reason false."""
+"""The alert for a denied login changes or ends when a config change makes its reason false."""
 
 import pytest
 
@@ -19,13 +19,14 @@ def alerts_after(live, directory, targets):
 
 
 @pytest.mark.parametrize("is_allowed", [False, True])
-async def test_creating_the_target_ends_the_alert(tmp_path, is_allowed):
+async def test_creating_the_target_offers_to_allow_the_initiator_unless_it_is(tmp_path, is_allowed):
     async with serving(config_of(tmp_path), tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in(LATER)
         later = {"initiators": [INITIATOR]} if is_allowed else STRANGERS_ONLY
         alerts = alerts_after(live, tmp_path, {TARGET: {}, LATER: later})
-    assert alerts == []
+    offers = [alert["actions"][0]["arguments"] for alert in alerts]
+    assert offers == ([] if is_allowed else [{"initiator": INITIATOR, "target": LATER}])
 
 
 async def test_removing_the_target_ends_the_alert(tmp_path):
@@ -40,4 +41,6 @@ async def test_empty_discovery_does_not_claim_that_there_are_still_no_targets(tm
     config = config_of(tmp_path).model_copy(update={"targets": {}})
     async with serving(config, tmp_path) as live:
         await (await live.log_in(None)).discover()
-        assert alerts_after(live, tmp_path, {TARGET: STRANGERS_ONLY}) == []
+        (alert,) = alerts_after(live, tmp_path, {TARGET: STRANGERS_ONLY})
+    assert "no targets" not in alert["text"]
+    assert alert["actions"][0]["action"] == "admit"
