@@ -90,7 +90,7 @@ class DemoServer:
         The nodes cannot tell when the old owner's last, unacknowledged write has arrived.
         """
         takeovers = [result for result in outcome.results if isinstance(result, Takeover)]
-        failovers = self.app.status.report()["failovers"]  # including those of earlier runs
+        failovers = self.app.status.report()["failovers"]
         for takeover, failover in zip(reversed(takeovers), reversed(failovers), strict=False):
             if failover["gap_s"] is not None:
                 takeover.set_gap(failover["gap_s"])

@@ -6,6 +6,7 @@ requests on the control socket.
 
 import asyncio
 import random
+import time
 from collections import deque
 from itertools import islice
 from typing import cast
@@ -171,7 +172,6 @@ class WebDemo:
         if simulation.is_ending and action in (*_INCIDENTS, _CONTROL):
             raise ControlError('this run has just ended; select "Run again"')
         if action in _INCIDENTS:
-            simulation.take_control()
             if not self._is_ready():
                 raise ControlError("the cluster was not ready for that failure; try again")
             simulation.press(cast(IncidentType, action))
@@ -193,6 +193,7 @@ class WebDemo:
 
     def _restart(self, seed: int) -> None:
         self._run = _Run(self._server, seed, self._timing)
+        self._server.app.status.failovers_since_s = time.time()
         self._was_opened = True  # so that the first status request does not start this run again
         self._start_requested.set()
 

@@ -106,8 +106,8 @@ async def test_presenter_takes_control_before_the_run_starts_and_finishes_it(ser
     running.cancel()
 
 
-@pytest.mark.parametrize("failovers", [0, pytest.param(1, marks=pytest.mark.slow)])
-async def test_running_again_is_no_preemption_and_no_failover(server, failovers):
+@pytest.mark.parametrize("failovers", [pytest.param(0, marks=pytest.mark.slow), 1])
+async def test_running_again_preempts_nothing_and_shows_no_failover(server, failovers):
     stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
     if not failovers:
         await page.press("finish")
@@ -119,7 +119,7 @@ async def test_running_again_is_no_preemption_and_no_failover(server, failovers)
     status = server.app.status.report()
     running.cancel()
     removals = [event for event in status["events"] if event.get("removed")]
-    assert (len(removals), len(status["failovers"]), stage.failures) == (failovers, failovers, [])
+    assert (len(removals), len(status["failovers"]), stage.failures) == (failovers, 0, [])
 
 
 async def test_url_selects_a_run_unless_a_presenter_controls_one(server):
@@ -144,7 +144,7 @@ async def test_press_is_rejected_unless_the_cluster_is_ready(server, first):
         await page.until(lambda demo: demo["owner"] == "B")
     with pytest.raises(ControlError, match="not ready"):
         await page.press("slow")
-    assert stage.report()["is_controlled"]
+    assert stage.report()["is_controlled"] == (first == "pressed")
     running.cancel()
 
 

@@ -14,6 +14,7 @@ from tests.support.frontends.browser import (
     expect,
     layout_problems,
     open_page,
+    press,
 )
 from tests.support.system.process import child
 from tests.web.test_layout import PROJECTOR
@@ -93,5 +94,25 @@ async def test_presenter_runs_the_demo_by_keyboard_on_a_projector(tmp_path, brow
             await expect(page.locator(".outcome")).to_be_in_viewport(ratio=1)
             await expect(page.get_by_role("button", name="Run again")).to_be_focused()
             assert await accessibility_violations(page) == []
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 0
+
+
+@pytest.mark.exhaustive
+async def test_double_click_is_one_press_and_a_new_run_has_no_failover(tmp_path, browser):
+    with child(COMMAND, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
+        address = process.wait_for_line("http://.*")[0]
+        async with open_page(browser, address.partition("?")[0]) as page:
+            await page.goto(address)
+            await press(page, "Take control")
+            await page.get_by_role("button", name="Power off node A").dblclick()
+            await expect(page.locator("details.failover")).to_contain_text("→")
+            await expect(page.locator(".platter")).to_have_text("B owns the disk")
+            await expect(page.locator("#messages")).to_be_empty()
+            await press(page, "Finish")
+            await page.get_by_role("button", name="Run again").dblclick()
+            await expect(page.locator(".platter")).to_have_text("A owns the disk")
+            assert await page.locator("details.failover").count() == 0
+            await expect(page.get_by_text("this URL repeats the same run")).to_be_visible()
         process.send_signal(signal.SIGINT)
         assert process.wait() == 0

@@ -108,6 +108,7 @@ class ServerStatus:
         is_file = config_file is not None and not is_pipe(config_file)
         self._config_file = str(config_file) if is_file else None
         self.demo: Callable[[], DemoReport] | None = None
+        self.failovers_since_s = 0.0  # a Unix time, with which the demo hides its earlier runs
         self._started_s = time.time()
         self._name = socket.gethostname()
         self._loop = asyncio.get_running_loop()
@@ -345,6 +346,7 @@ class ServerStatus:
             # The initiators of a disabled target log out one by one, which looks like a failover.
             if name not in self._running.offline and current is not None:
                 found.append((name, current))
+        found = [item for item in found if item[1].steps[0].time_s >= self.failovers_since_s]
         found.sort(key=lambda item: (item[1].takeover.time_s, item[0]))
         return [_describe(failover, name) for name, failover in found[-KEPT:]]
 

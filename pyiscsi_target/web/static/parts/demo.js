@@ -53,7 +53,8 @@ function buttons({ actions }, change) {
     });
   }
   return h("div.actions", actions.map(({ action, label, enabled }) => {
-    const onclick = () => change("POST", "api/demo", { action }); // even if dimmed, so that the server says why
+    // A dimmed button is sent too, so that the server says why. A double click is one press.
+    const onclick = (event) => event.detail < 2 && change("POST", "api/demo", { action });
     return h("button", { key: action, name: action, "aria-disabled": !enabled && "true", onclick }, label);
   }));
 }
