@@ -62,6 +62,9 @@ async def test_each_reservation_change_has_its_own_sentence(tmp_path, browser):
                 ):
                     await expect(page.locator("main")).to_contain_text(sentence)
                 await expect(page.locator("main")).not_to_contain_text("released disk")
+                await page.get_by_label("Search events").fill("failover")
+                await expect(page.locator("tbody")).not_to_contain_text("registered a key")
+                await expect(page.locator("tbody")).to_contain_text("failed over")
 
 
 async def test_failover_of_unknown_time_has_no_figure(tmp_path, browser):

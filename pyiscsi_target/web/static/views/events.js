@@ -9,6 +9,7 @@ import { badge, viewTitle } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
 
 const LEVELS = { warning: ["warn", "Warning"], error: ["bad", "Error"], critical: ["bad", "Critical"] };
+const SYNONYMS = { takeover: "failover", failover: "failed over" }; // either term finds both events of a failover
 const COLUMNS = [
   { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
   { title: "Level", style: "wide slim", cell: ({ level }) => badge(...(LEVELS[level] ?? ["", "Info"])) },
@@ -31,7 +32,7 @@ export function eventsView({ status }) {
     viewTitle("Events", { actions }),
     h("div.card", table("events", COLUMNS, events, {
       key: ({ number }) => number,
-      search: (event) => [describe(event), event.event, event.initiator, originOf(event)],
+      search: (event) => [describe(event), event.event, SYNONYMS[event.event], event.initiator, originOf(event)],
       searchLabel: "Search events",
       empty: hidesInfo ? "No warnings or errors." : "No events.",
     })),
