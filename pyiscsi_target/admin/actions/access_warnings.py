@@ -51,7 +51,8 @@ def access_warnings(
 ) -> Iterator[str]:
     """Yield the warnings for a command that has changed the access settings in `keys`.
 
-    `sessions` are those that existed before the change.
+    `sessions` are those that existed before the change. Any change that opens a target to everyone
+    gets a warning, even without `keys`.
     """
     for name in dict.fromkeys(key.target for key in keys):
         if name is None:
@@ -69,6 +70,35 @@ def access_warnings(
         yield from dict.fromkeys(islice(warnings, _WARNINGS_MAXIMUM))
         if next(warnings, None) is not None:
             yield f"More entries of target {name} overlap. Review its list of initiators."
+    for name, target in after.targets.items():
+        known = _open_entries(before.targets[name]) if name in before.targets else []
+        for rule in _open_entries(target):
+            if rule not in known:
+                yield _open_entry_warning(name, rule)
+
+
+def _open_entries(target: TargetConfig) -> list[InitiatorRule]:
+    """Return the entries that require neither a secret, an exact name nor a specific network."""
+    if target.chap or not target.enabled:
+        return []
+    return [
+        rule
+        for rule in target.initiators
+        if not (rule.chap or rule.has_exact_name)
+        and (rule.address is None or (rule.network is not None and rule.network.prefixlen == 0))
+    ]
+
+
+def _open_entry_warning(target: str, rule: InitiatorRule) -> str:
+    hosts = "any host that can reach the server"
+    if rule.network is not None:
+        hosts += f" over IPv{rule.network.version}"
+    if rule.name not in (None, "*"):
+        hosts += " and claims a matching name"
+    return (
+        f"Without CHAP, the entry '{rule}' lets {hosts} write to the disks of target"
+        f' "{target}". To prevent that, enable CHAP, or allow only your nodes.'
+    )
 
 
 def clash_warnings(entry: str, clashes: ShortNameClashes) -> Iterator[str]:

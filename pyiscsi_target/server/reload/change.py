@@ -38,6 +38,7 @@ _OTHER_ENTRY_SENTENCES = ("{text} {be} added to {setting}", "{text} {be} removed
 # Keys that read as nouns. Others are called "the setting LABEL", or else "the setting KEY".
 _NOUNS = {"alias", "day", "description", "destination", "device", "format", "name", "size", "time"}
 _SETTING_NAMES: Mapping[str, str] = {
+    "iqn": "IQN",
     "chap": "CHAP secret",
     "mutual_chap": "mutual CHAP secret",
     "discovery": "CHAP configuration for discovery",

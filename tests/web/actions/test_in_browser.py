@@ -259,3 +259,19 @@ async def test_names_stay_text(tmp_path, browser):
             command = await page.get_by_role("dialog").locator("code").inner_text()
             assert str(tmp_path / name) in shlex.split(command)
             await expect(page.locator("img")).to_have_count(0)
+
+
+@pytest.mark.exhaustive
+async def test_new_iqn_is_previewed_as_one_change_and_the_view_follows_it(tmp_path, browser):
+    iqn = "iqn.2027-01.lab.example:renamed"
+    with served(tmp_path) as (_, url):
+        async with open_page(browser, url) as page:
+            await page.goto(f"{url.partition('#')[0]}#/targets/{TARGET}")
+            await page.get_by_role("button", name="Edit", exact=True).first.click()
+            dialog = page.get_by_role("dialog")
+            await dialog.get_by_label("IQN", exact=True).fill(iqn)
+            await press(dialog, "Continue")
+            await expect(dialog.locator(".changes li")).to_contain_text([f"{TARGET} to {iqn}"])
+            await expect(dialog).not_to_contain_text("removed")
+            await complete(page)
+            await expect(page.locator(".facts").first).to_contain_text(iqn)

@@ -261,3 +261,51 @@ async def test_only_the_deletion_of_a_snapshot_walks_its_extents(tmp_path, monke
         assert not plans
         await page.do(preview)
         assert len(plans) == 1
+
+
+def open_warnings(preview):
+    return [text for text in preview["warnings"] if "any host that can reach the server" in text]
+
+
+async def test_entry_for_everyone_needs_review_and_says_who_can_write(tmp_path):
+    async with serving_web_api(tmp_path, targets={TARGET: {"initiators": []}}) as page:
+        for entry, who in {
+            "*": "server write",
+            "0.0.0.0/0": "over IPv4",
+            "::/0": "over IPv6",
+            "iqn.*": "matching name",
+        }.items():
+            preview = await page.preview("allow", initiators=[entry])
+            (warning,) = open_warnings(preview)
+            assert (who in warning, preview["needs_review"]) == (True, True)
+        narrow = [NODE.format(1), "192.0.2.0/24", "192.0.2.7", "me@localhost"]
+        assert not open_warnings(await page.preview("allow", initiators=narrow))
+
+
+async def test_every_change_that_opens_a_target_to_everyone_warns_but_no_other(tmp_path):
+    async def warns(action, **fields):
+        preview = await page.preview(action, **fields)
+        await page.do(preview)
+        return bool(open_warnings(preview))
+
+    async with serving_web_api(tmp_path, targets={TARGET: {"initiators": []}}) as page:
+        assert await warns("change-target", name=TARGET, allow=["*"])
+        assert not await warns("allow", initiators=[NODE.format(1)])
+        assert not await warns("disable-target", name=TARGET)
+        assert await warns("enable-target", name=TARGET)
+        assert not await warns("password")
+        assert not await warns("allow", initiators=["::/0"])
+        assert await warns("change-target", name=TARGET, chap="off")
+        assert await warns("add-target", name="second", allow=["0.0.0.0/0"])
+
+
+async def test_new_iqn_is_one_change_with_its_settings_and_sessions(tmp_path):
+    iqn = "iqn.2027-01.example.test:disks"
+    async with serving_web_api(tmp_path) as page:
+        await page.live.log_in()
+        preview = await page.preview("change-target", name=TARGET, iqn=iqn, description="SQL")
+    (change,) = preview["changes"]
+    after = {difference["key"]: difference["after"] for difference in change["differences"]}
+    assert (change["action"], change["name"]) == ("changed", TARGET)
+    assert (after["iqn"], after["description"]) == (iqn, "SQL")
+    assert INITIATOR in change["sessions"][0]

@@ -44,7 +44,8 @@ export function remedyButtons(actions, { isWarning = false } = {}) {
   });
 }
 
-// Show the preview of a request whose `values` the user has already entered.
+// Show the preview of a request whose `values` the user has already entered. The form's `onApplied` is
+// called unless the request is cancelled or fails.
 export function continueInDialog(form, values) {
   const given = Object.entries(values).filter(([, value]) => value !== undefined);
   openDialog({ ...form, fields: [] }, {}, Object.fromEntries(given));

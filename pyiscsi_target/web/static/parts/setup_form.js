@@ -42,20 +42,14 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
   const operation = takeOperation(action, isBusy);
   const hasProgress = Boolean(operation?.cancellable); // the others take only a moment
   const marked = withErrors(fields, fieldErrors);
-  const onsubmit = async (event) => {
+  const onsubmit = (event) => {
     event.preventDefault();
     const element = event.target;
     if (lastRun(action).isBusy || hasProgress) return;
     const values = { ...about, ...valuesOf(element, fields) };
     runs.set(action, { isBusy: true });
     redraw();
-    queue = queue.then(() => run(form, values, onDone));
-    if (!await queue) return;
-    // Prepare for the next entry. Selections stay, because they probably apply to it too, but a unit belongs to its number.
-    const texts = element.querySelectorAll("input, textarea");
-    for (const text of texts) text.value = "";
-    resetUnits(element);
-    if (element.contains(document.activeElement)) texts[0]?.focus();
+    queue = queue.then(() => run({ ...form, onApplied: () => clear(element) }, values, onDone));
   };
   // The result confirms the entry before the next status lists it. A report or a secret is shown by its step.
   const result = !done?.result.checks && !done?.password && done?.text.split("\n")[0];
@@ -69,7 +63,14 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
     notes.map((text) => h("p", { class: text === error ? "complaint" : "soft", role: text === error ? "alert" : "status" }, shorten(sentence(text)))));
 }
 
-// Return whether the form's content has been dealt with.
+// Prepare for the next entry. Selections stay, because they probably apply to it too, but a unit belongs to its number.
+function clear(element) {
+  const texts = element.querySelectorAll("input, textarea");
+  for (const text of texts) text.value = "";
+  resetUnits(element);
+  if (element.contains(document.activeElement)) texts[0]?.focus();
+}
+
 async function run(form, values, onDone) {
   const { action } = form;
   let result = {};
@@ -82,6 +83,7 @@ async function run(form, values, onDone) {
       const done = await send("POST", `${PATH}/${id}`, {});
       onDone?.(done);
       result = { done, error: done.result.checks ? null : done.errors.join("; ") };
+      if (!result.error) form.onApplied();
     }
   } catch (error) {
     if (error instanceof Unauthorized) continueInDialog(form, values);
@@ -89,5 +91,4 @@ async function run(form, values, onDone) {
   }
   runs.set(action, result);
   invalidate();
-  return !result.error;
 }

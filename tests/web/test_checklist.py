@@ -1,0 +1,57 @@
+"""The setup checklist in Chromium: its previews, and the nodes that it finds waiting."""
+
+import contextlib
+
+import pytest
+
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.browser import complete, expect, open_page, press
+from tests.support.frontends.first_run import submit
+from tests.support.servers.server import TARGET, serving
+from tests.support.storage.losses import EmptySetup
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+NODE = "iqn.2026-11.lab.example:node1"
+
+
+@contextlib.asynccontextmanager
+async def empty_server(directory, browser):
+    with serving(EmptySetup({}, server={"web": "127.0.0.1:0"}), directory) as server:
+        url = url_with_token(f"http://{server.web()}/", directory / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            yield Portal(*server.address), page
+
+
+async def test_allowing_everyone_is_previewed_and_cancelling_keeps_the_entry(tmp_path, browser):
+    async with empty_server(tmp_path, browser) as (_, page):
+        await submit(page, "Create target", {"Name": TARGET})
+        dialog = page.get_by_role("dialog")
+        field = page.get_by_role("form", name="Allow nodes").get_by_label("IQN")
+        for entry in ("0.0.0.0/0", "::/0", "*"):
+            await submit(page, "Allow nodes", {"IQN": entry})
+            await expect(dialog).to_contain_text("any host that can reach the server")
+            await press(dialog, "Cancel")
+            await expect(field).to_have_value(entry)
+        assert not load_config(tmp_path / "config.toml").targets[TARGET].initiators
+        await press(page, "Allow nodes")
+        await complete(page)
+        await expect(page.locator(".setup")).to_contain_text("Allowed: *")
+        await expect(field).to_be_empty()
+
+
+@pytest.mark.exhaustive
+async def test_node_that_was_denied_before_its_target_existed_can_be_allowed(tmp_path, browser):
+    async with empty_server(tmp_path, browser) as (portal, page):
+        with pytest.raises(LoginRefused):
+            await Session.connect(portal, TARGET, Initiator(NODE))
+        alerts = page.get_by_role("region", name="Alerts")
+        await expect(alerts).to_contain_text(NODE)
+        await submit(page, "Create target", {"Name": TARGET})
+        await press(alerts, "Allow")
+        await complete(page)
+        await expect(alerts).to_have_count(0)
+        async with Session.connect(portal, TARGET, Initiator(NODE)):
+            pass
