@@ -298,6 +298,11 @@ def has_backup_name(path: Path) -> bool:
     return _NAME.fullmatch(path.name) is not None
 
 
+def has_destination_name(path: Path) -> bool:
+    """Return whether a name is free for a destination inside another one."""
+    return not (has_backup_name(path) or path.name.startswith("."))  # such as LOCK
+
+
 def is_named_after_its_time(backup: Backup) -> bool:
     """Return whether a backup's name matches the time in its manifest.
 

@@ -125,3 +125,7 @@ export function sentence(text, capitalize = true) {
 export function quoted(word) {
   return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`;
 }
+
+export function describeDisks(names) {
+  return names.length > 3 ? count(names.length, "disk") : `disk${names.length > 1 ? "s" : ""} ${list(names.map((name) => `"${name}"`))}`;
+}

@@ -121,6 +121,15 @@ async def complete(page: Page, fields: Fields | None = None) -> None:
     await close_result(page)
 
 
+async def respond_after(page: Page, wait_s: float) -> None:
+    """Set how long the server waits for the next action, before it first reports progress."""
+    await page.route(
+        "**/api/actions/*?wait_s=*",
+        lambda route: route.continue_(url=f"{route.request.url.partition('?')[0]}?wait_s={wait_s}"),
+        times=1,
+    )
+
+
 async def accessibility_violations(page: Page) -> list[str]:
     """Return the accessibility violations that axe finds, and the `layout_problems`."""
     if not AXE.exists():

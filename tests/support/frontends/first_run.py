@@ -105,7 +105,7 @@ async def restore_data_disk(page):
     await dialog.get_by_label("quorum (").uncheck()
     await press(dialog, "Continue")
     await press(dialog, "Restore alone")
-    await expect(dialog.get_by_role("heading", name="Restore alone")).to_be_visible()
+    await expect(dialog.get_by_role("heading", name='Restore disk "data" from')).to_be_visible()
     await confirm(page, {})
 
 

@@ -123,7 +123,8 @@ async def test_restore_fails_instead_of_using_an_older_backup_than_the_preview(p
     assert (status, await content(page)) == (400, (NEW, NEW))
     request = {"action": "restore-disk", "folder": str(page.folder), "disk": "data"}
     _, refusal = await page.ask(body=request)  # the damage is known
-    (older,) = refusal["actions"]
+    older, remains = refusal["actions"]
+    assert remains["arguments"] == {"folder": str(newest), "disk": ["data"], "damaged": True}
     await apply(page, older["action"], **older["arguments"])
     assert await content(page) == (OLD, OLD)
 
@@ -238,6 +239,8 @@ async def test_paths_outside_the_config_are_rejected(page, tmp_path, monkeypatch
         unknown,
         inside / "../other",
         inside / "link",
+        inside / ".unfinished",
+        inside / "2027-01-05T03-00-00Z",
         "backups",
         tmp_path / "alias",
     ):
@@ -312,3 +315,8 @@ async def test_new_name_for_an_original_that_still_exists_is_rejected_with_the_r
     (field,) = error["fields"]
     assert field["name"] == "name"
     assert field["message"].startswith("cannot be used, because the original disk still exists")
+
+
+@pytest.mark.parametrize("name", ["2027", "2027-01-05", "_old"])
+async def test_destination_needs_no_letter_at_the_start_of_its_name(page, name):
+    assert (await page.preview("add-backup-job", name="a", folder=str(page.folder / name)))["id"]

@@ -17,8 +17,9 @@ from tests.support.frontends.browser import (
     go_to,
     open_page,
     press,
+    respond_after,
 )
-from tests.support.storage.backups import Lab, run
+from tests.support.storage.backups import Lab, damage, run
 from tests.support.storage.images import MIB
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -75,6 +76,8 @@ async def test_restore_selects_the_whole_group_and_refuses_a_part_of_it(lab, bro
         await press(dialog, "Continue")
         await expect(dialog.get_by_role("alert")).to_contain_text('Restoring disk "data" too')
         await press(dialog, "Restore together")
+        title = f'Restore disks "log" and "data" from {lab.backups()[0].name}'
+        await expect(dialog.get_by_role("heading")).to_have_text(title)
         await press(dialog, "Continue")
         await press(dialog, "Restore")
         for disk in ("data", "log"):
@@ -180,3 +183,40 @@ async def test_overview_shows_the_last_backup_and_accepts_a_changed_drive(lab, b
         await act(page, "Delete")
         await go_to(page, "Overview")
         await expect(tile).to_contain_text("None")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("choice", "is_slow"), [("older", True), ("remains", False)])
+async def test_restore_that_finds_damage_offers_the_other_choices(lab, browser, choice, is_slow):
+    for data in (b"old." * 128, b"new." * 128):
+        await asyncio.to_thread(lab.write, "data", 0, data)
+        await asyncio.to_thread(lab.back_up, "--full", "--format", "raw")
+    older, newest = lab.backups()
+    damage(next(newest.rglob("data.img")), b"new." * 128)
+    async with open_page(browser, lab.url) as page:
+        # The dialog follows an operation only if that outlasts the first request.
+        await respond_after(page, wait_s=0 if is_slow else 100)
+        await go_to(page, "Backups")
+        await press(page.locator("tbody tr").first, "Restore")
+        dialog = page.get_by_role("dialog")
+        await press(dialog, "Continue")
+        await press(dialog, "Restore")
+        labels = {"older": f"Restore {older.name}", "remains": "Restore what remains"}
+        await expect(dialog.locator(".remedy button")).to_have_text([*labels.values()])
+        await expect(dialog).not_to_contain_text("pyiscsi-target backups")
+        assert not await accessibility_violations(page)
+        await press(dialog, labels[choice])
+        await press(dialog, "Continue")
+        await press(dialog, "Restore")
+        await expect(dialog).to_contain_text('Restored disk "data"')
+    restored = (lab.directory / "data.img").read_bytes()
+    assert restored.startswith(b"old.") == (choice == "older")
+
+
+@pytest.mark.exhaustive
+async def test_name_of_a_destination_may_begin_with_a_digit(lab, browser):
+    async with open_page(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        await act(page, "Schedule backups", {"Destination": str(lab.destination / "2027")})
+        await act(page, "Run now")
+        await expect(page.locator("tbody .badge").last).to_have_text("Verified")

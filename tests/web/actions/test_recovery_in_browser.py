@@ -19,9 +19,10 @@ from tests.support.frontends.browser import (
     go_to,
     open_page,
     press,
+    respond_after,
 )
-from tests.support.storage.backups import run
-from tests.support.storage.losses import Loss
+from tests.support.storage.backups import damage, run
+from tests.support.storage.losses import NEW, Loss
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -107,3 +108,24 @@ async def test_moved_image_is_attached_under_its_old_name(tmp_path, browser):
         await page.get_by_role("dialog").get_by_text("Advanced").click()
         await confirm(page, {"Image file": str(moved), "old disk name": "a"})
     assert (lab.paths(), seeds_of(StateReader(lab.state_dir))) == ({"a": moved}, lab.seeds)
+
+
+@pytest.mark.exhaustive
+async def test_recovery_that_finds_damage_continues_with_the_older_backup(tmp_path, browser):
+    lab = await asyncio.to_thread(Loss, tmp_path)
+    lab.change("a", "b")
+    await asyncio.to_thread(lab.back_up, "--full", "--format", "raw")
+    newest = lab.backups()[-1]
+    damage(next(newest.rglob("a.img")), NEW)
+    lose(lab, "a", "b")
+    async with new_server(lab, browser) as page:
+        await respond_after(page, wait_s=0)
+        await press(page, "Restore this server")
+        dialog = page.get_by_role("dialog")
+        await press(dialog, "Restore")
+        await expect(dialog).to_contain_text("nothing was restored")
+        await press(dialog, "Try again")
+        await dialog.get_by_label("from different times").select_option("same-time")
+        await press(dialog, "Continue")
+        await complete(page)
+    assert await asyncio.to_thread(lab.data) == lab.backed_up

@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from ....backup.destination import Backup, is_backup
+from ....backup.destination import Backup, has_destination_name, is_backup
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....storage.schemes import image_path
@@ -30,9 +30,7 @@ def is_permitted(config: Config, destination: Path) -> bool:
     return (
         root is not None
         and path.parent == _normalized(root)
-        # Require a letter, because the names of backups start with a digit, and those of lock files
-        # with a dot.
-        and path.name[0].isalpha()
+        and has_destination_name(path)
         and not is_link(path)
         and not is_backup(path)
     )
@@ -62,8 +60,9 @@ def outside_config(folder: object, command: str) -> RequiresShell:
     """Return the error that tells a web user to run `command` on the server for this directory."""
     return RequiresShell(
         f"{folder}: the web UI and the API can use only the config's backup_folder, the directories"
-        " directly inside it and the destinations of backup jobs, by absolute path and without"
-        f" links; for other directories, run `pyiscsi-target {command}` on the server"
+        " directly inside it (unless they are named like a backup or begin with a dot) and the"
+        " destinations of backup jobs, by absolute path and without links; for other directories,"
+        f" run `pyiscsi-target {command}` on the server"
     )
 
 

@@ -292,7 +292,11 @@ class RestoreDisk(Action):
                     why += ". None of that disk's data is left"
                 else:
                     why += f". To restore that backup anyway, use {damaged_option(context)}"
-                raise self._unfit(context, sources, why, inspector)
+                error = self._unfit(context, sources, why, inspector)
+                if context.from_web_ui and not is_lost:
+                    # A form has this switch only if the damage was known when it was opened.
+                    error.with_remedy(repeated(self, context, "Restore what remains", damaged=True))
+                raise error
         return contents
 
     def _unfit(

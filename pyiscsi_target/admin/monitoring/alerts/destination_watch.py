@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from ....backup.destination import Backup, backups_in, directories_in
+from ....backup.destination import Backup, backups_in, directories_in, has_destination_name
 from ....config.model import Config
 from ....linux.debian_service import is_general_purpose
 from ....state.store import StateError
@@ -33,7 +33,7 @@ from .lost_disks import LostDisks
 RETURN_CHECK_S = 60.0  # between checks while a destination is on an unexpected drive
 ACCESS_CHECK_S = 5.0  # between checks while access to a destination is denied
 
-_SYSTEM_DIRECTORIES = ("lost+found", "System Volume Information")
+_SYSTEM_DIRECTORIES = ("lost+found", "System Volume Information", "$RECYCLE.BIN")
 
 
 class DestinationWatch:
@@ -107,7 +107,7 @@ def _folders_to_read(config: Config) -> Iterator[Path]:
         return
     with suppress(OSError):
         for path in root.iterdir():
-            if path.name[0].isalpha() and path.name not in _SYSTEM_DIRECTORIES:
+            if has_destination_name(path) and path.name not in _SYSTEM_DIRECTORIES:
                 yield path
 
 

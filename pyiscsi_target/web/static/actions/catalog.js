@@ -1,5 +1,6 @@
 // The actions that the server offers, from GET /api/forms.
 
+import { describeDisks } from "../format.js";
 import { resource } from "../resources.js";
 
 let forms = [];
@@ -27,9 +28,16 @@ export function formOf(action) {
 export function remedyForms(remedies = []) {
   return remedies.filter(({ action }) => formOf(action)).map(({ label, action, arguments: about }) => {
     const form = formOf(action);
-    const fixedTitle = label === form.label ? undefined : label;
+    const fixedTitle = restoreTitle(action, about) ?? (label === form.label ? undefined : label);
     return { form: { ...form, label, fixedTitle }, about };
   });
+}
+
+// A form has no fields for what its remedy specifies, so the title of a restore must show that.
+function restoreTitle(action, { disk, folder, as_copy: isCopy } = {}) {
+  if (action !== "restore-disk" || !disk || !folder) return null;
+  const backup = folder.split(/[\\/]/).at(-1);
+  return `Restore ${isCopy ? "a copy of " : ""}${describeDisks([disk].flat())} from ${backup}`;
 }
 
 // Refer to the buttons of the remedies instead of their commands.

@@ -28,6 +28,7 @@ import { editsOf, valuesOf, withErrors, withMergedLists, withValues } from "./va
 const PATH = "api/actions";
 const WAIT_S = 1; // for the result of an action, before the server responds with its progress
 const REFRESH_MS = 2000; // of a preview whose obstacle may go away
+const BACKUP_RESTORES = ["restore-disk", "restore-server"];
 
 const dialog = document.createElement("dialog");
 dialog.setAttribute("aria-labelledby", "act");
@@ -288,13 +289,18 @@ function apply() {
     if (result.operation) return follow(result.operation);
     if (current.operation) send("POST", `${PATH}/operations/${current.operation.id}/dismiss`, {}).catch(() => {});
     current.result = result;
-    // Leave the view of an object that no longer exists, without taking the focus from the dialog.
-    const { view, name: shown } = route();
-    if (current.preview.changes.some(({ kind, name, action }) => action === "removed" && `${kind}s` === view && name === shown)) {
-      history.replaceState(null, "", href(view));
-    }
+    current.form.onApplied?.();
+    followShownObject(current.preview.changes);
     finish();
   }, (error) => (current.operation ? stopped() : loadPreview(error)));
+}
+
+// Leave the view of a removed object, or follow a target to its new IQN, without taking the focus from the dialog.
+function followShownObject(changes) {
+  const { view, name: shown } = route();
+  const change = changes.find(({ kind, name }) => `${kind}s` === view && name === shown);
+  const iqn = change?.differences.find(({ key }) => key === "iqn")?.after;
+  if (iqn || change?.action === "removed") history.replaceState(null, "", href(view, iqn));
 }
 
 function finish() {
@@ -323,7 +329,10 @@ function stopped() {
     const { id } = current.operation;
     current.operation = { id, ...(operations.find((one) => one.id === id) ?? lost) };
     send("POST", `${PATH}/operations/${id}/dismiss`, {}).catch(() => {});
-    show("stopped");
+    // A restore may have found damage. That is now recorded, so a new preview offers the alternatives.
+    const { state, errors, warnings } = current.operation;
+    if (state !== "failed" || !BACKUP_RESTORES.includes(current.form.action)) return show("stopped");
+    loadPreview([...warnings, ...errors].join("\n"));
   }, fail);
 }
 

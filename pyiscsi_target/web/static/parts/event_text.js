@@ -1,6 +1,6 @@
 // Describes log events as sentences.
 
-import { bytes, count, dateTime, list, wait } from "../format.js";
+import { bytes, count, dateTime, describeDisks, list, wait } from "../format.js";
 import { initiatorOf, nameOf, shorten } from "../names.js";
 
 // One row for each log event. `describe` appends the event's reason.
@@ -216,6 +216,5 @@ function names(text) {
 }
 
 function diskNames(text) {
-  const all = text.split(", ");
-  return all.length > 3 ? count(all.length, "disk") : `disk${all.length > 1 ? "s" : ""} ${list(all.map((name) => `"${name}"`))}`;
+  return describeDisks(text.split(", "));
 }
