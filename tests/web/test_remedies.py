@@ -45,10 +45,8 @@ PERMITTED = {
     "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
     "disks/disk.py": {"disk rescue"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
-    "server/access/denied_logins.py": {"allow"},  # for the log; the alert has a button
     "server/connections.py": {"portal enable"},  # for the log
     "server/reload/plan.py": {"disk resize"},  # the web UI may not shrink disks
-    "server/stale_registrations.py": {"reservations"},  # for the log
     "server/unfencing.py": {"reservations"},  # a button would unfence a host
     "state/store.py": {"reload"},  # the server cannot start
     "web/static/views/backups.js": {"settings change"},  # the web UI may not set backup_folder
