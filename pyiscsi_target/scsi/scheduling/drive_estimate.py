@@ -1,7 +1,8 @@
 """Counts the dirty data of a disk's file, and estimates how much its drive writes in one sync.
 
-The data between two syncs is a *batch*. It has two limits: its bytes, and the *regions* that it
-touches, each of which costs a hard disk one seek. Both follow the drive's observed rates.
+The data between two syncs is a *batch*. It has three limits: its bytes, the *regions* that it
+touches, each of which costs a hard disk one seek, and the separate *runs* of pages in those
+regions, each of which costs a flash drive about as much. All follow the drive's observed rates.
 
 A sync also has a *fixed cost*, which smaller batches do not shorten: a NAS, a virtual machine or a
 drive that another program keeps busy can need half a second for any sync. Batches must then be
@@ -41,6 +42,7 @@ class Batch:
     is_probe: bool = False
     regions: dict[int, int] = field(default_factory=dict)  # each with a bit for each dirty page
     size_bytes: int = 0  # a page that is rewritten counts once
+    runs: int = 0  # of consecutive dirty pages within one region
     began_s: float = 0.0  # the time of the first write
     may_be_shared: bool = False  # whether a kernel copy may have shared blocks instead of writing
 
@@ -52,8 +54,11 @@ class Batch:
             region, first = page // REGION_PAGES, page % REGION_PAGES
             pages = ((1 << end - page) - 1) << first & _WHOLE_REGION
             dirty = self.regions.get(region, 0)
-            self.regions[region] = dirty | pages
-            self.size_bytes += (pages & ~dirty).bit_count() * PAGE_BYTES
+            self.regions[region] = merged = dirty | pages
+            self.size_bytes += (merged ^ dirty).bit_count() * PAGE_BYTES
+            # Each run has two edges, where a page differs from the one before it.
+            new_edges = (merged ^ merged << 1).bit_count() - (dirty ^ dirty << 1).bit_count()
+            self.runs += new_edges // 2
             page += REGION_PAGES - first
 
 
@@ -84,7 +89,11 @@ class DriveEstimate:
 
     def is_full(self) -> bool:
         batch = self.batch
-        return batch.size_bytes >= self._max_bytes or len(batch.regions) >= self._max_regions
+        return (
+            batch.size_bytes >= self._max_bytes
+            or len(batch.regions) >= self._max_regions
+            or batch.runs >= self._max_runs
+        )
 
     def has_room(self, reserved_bytes: int) -> bool:
         """Return whether the batch can take another write besides those that have reserved room."""
@@ -130,6 +139,7 @@ class DriveEstimate:
 
     def _start_over(self) -> None:
         self._bytes_per_s, self._regions_per_s = MIN_BYTES / SYNC_S, MIN_REGIONS / SYNC_S
+        self._runs_per_s = self._regions_per_s
         self.shortest_counted_bytes = 1  # `SMALL_WRITE_BYTES` for an SSD
         self._batches_until_probe = 0
 
@@ -147,6 +157,7 @@ class DriveEstimate:
         writing_s = max(sync_s, certain_s, SYNC_S / MAX_GROWTH)
         self._bytes_per_s = max(self._bytes_per_s, synced.size_bytes / writing_s)
         self._regions_per_s = max(self._regions_per_s, len(synced.regions) / writing_s)
+        self._runs_per_s = max(self._runs_per_s, synced.runs / writing_s)
         has_no_seeks = len(synced.regions) >= max(SSD_REGIONS, SSD_REGIONS_PER_S * age_s)
         if has_no_seeks and synced.size_bytes >= SSD_BYTES_PER_S * sync_s:
             self.shortest_counted_bytes = SMALL_WRITE_BYTES
@@ -169,6 +180,7 @@ class DriveEstimate:
         target_s = self._target_s()
         self._max_bytes = min(round(self._bytes_per_s * target_s), MAX_BYTES)
         self._max_regions = round(self._regions_per_s * target_s)
+        self._max_runs = round(self._runs_per_s * target_s)
         if self.batch.is_probe:
             self._max_bytes = 1
         elif self.shortest_counted_bytes < SMALL_WRITE_BYTES and target_s == SYNC_S:

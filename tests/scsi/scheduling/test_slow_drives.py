@@ -1,10 +1,11 @@
 """Whole workloads under the write-back limit, on simulated drives and a clock that they advance."""
 
+import random
 from functools import partial
 
 import pytest
 
-from pyiscsi_target.client.cdbs import synchronize_cache_10
+from pyiscsi_target.client.cdbs import synchronize_cache_10, write_16
 from pyiscsi_target.scsi.task import Status
 from tests.support.storage import limited_disk
 from tests.support.storage.images import GIB, MIB
@@ -14,6 +15,7 @@ from tests.support.storage.logical_unit import settle
 disk, make_disk = limited_disk.disk, limited_disk.make_disk
 
 FLASH_BYTES_PER_S, NAS_BYTES_PER_S = 20e6, 110e6
+RUN_S = 0.007  # what flash takes for a write that does not continue another
 LONGEST_S = 10
 
 
@@ -58,7 +60,8 @@ class Drive:
         self.disks.remove(disk)
         self.disks.append(disk)
         _, size_bytes = disk.file.running_sync
-        self.syncs_s.append(self.fixed_s + size_bytes / self.bytes_per_s)
+        writing_s = size_bytes / self.bytes_per_s + disk.file.syncing_runs * RUN_S
+        self.syncs_s.append(self.fixed_s + writing_s)
         await disk.end_sync(self.syncs_s[-1])
 
 
@@ -119,6 +122,17 @@ async def test_batches_follow_another_program_that_starts_and_stops_writing(disk
     assert drive.syncs_s[-1] < 1
 
 
+@pytest.mark.parametrize(("mib", "fixed_s"), [(96, 0.6), (30, 0.0)])
+async def test_dense_random_writes_after_a_copy_leave_a_short_flush(disk, mib, fixed_s):
+    drive = Drive(disk, fixed_s=fixed_s)
+    await drive.run([disk.write] * mib)
+    drive.fixed_s = 0.0
+    lbas = random.Random(0).choices(range(0, mib * MIB // 512, 8), k=2000)
+    await drive.run([partial(disk.send, write_16(lba, 8), PAGE) for lba in lbas])
+    await drive.flush()
+    assert max(drive.syncs_s) <= LONGEST_S / 2
+
+
 async def test_drive_that_is_merely_slow_keeps_short_syncs(disk):
     drive = Drive(disk, bytes_per_s=10e6, fixed_s=0.01)
     await drive.run([disk.write] * 300)
@@ -136,11 +150,13 @@ async def test_stall_during_a_probe_does_not_enlarge_the_batches(disk):
     assert max(drive.syncs_s) < 1
 
 
-async def test_two_busy_disks_do_not_take_each_other_for_a_fixed_cost(make_disk):
+@pytest.mark.parametrize("fixed_s", [0.01, 0.6])
+async def test_two_busy_disks_keep_their_batches_short(make_disk, fixed_s):
+    """They do not take each other for a fixed cost, because commits would wait for both."""
     first, second = make_disk(), make_disk()
-    drive = Drive(first, second, fixed_s=0.01)
+    drive = Drive(first, second, fixed_s=fixed_s)
     await drive.run([first.write, second.write] * 300, depth=64)
-    assert max(drive.syncs_s) < 1
+    assert max(drive.syncs_s) < fixed_s + 1
 
 
 async def test_probe_is_not_written_until_the_previous_sync_has_ended(disk):

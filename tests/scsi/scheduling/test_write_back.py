@@ -62,6 +62,14 @@ async def test_batch_grows_to_what_the_drive_writes_in_time(disk, data, count, s
     assert await disk.fill(data) == pytest.approx(count * speedup, abs=1)
 
 
+@pytest.mark.parametrize(("step_pages", "syncs"), [(1, 0), (2, 1)], ids=["adjacent", "separate"])
+async def test_separate_pages_of_one_region_fill_a_batch(disk, step_pages, syncs):
+    for number in range(MIN_REGIONS):
+        disk.send(write_16(8 * step_pages * number, 8), PAGE)
+    await settle()
+    assert disk.file.flushes == syncs
+
+
 async def test_batch_shrinks_after_a_slow_flush(disk):
     await disk.fill()
     await disk.end_sync(0)
@@ -378,10 +386,11 @@ async def test_background_flush_that_hangs_is_the_disks_oldest_request(disk):
 
 
 @given(st.lists(st.tuples(st.integers(0, 8 * MIB_BLOCKS), st.integers(1, 3 * MIB_BLOCKS))))
-def test_batch_counts_each_dirty_page_and_region_once(writes):
+def test_batch_counts_each_dirty_page_region_and_run_once(writes):
     batch, pages = drive_estimate.Batch(), set()
     for lba, blocks in writes:
         batch.add(lba * 512, blocks * 512)
         pages.update(range(lba // 8, (lba + blocks - 1) // 8 + 1))
     assert batch.size_bytes == len(pages) * 4 * KIB
     assert batch.regions.keys() == {page // 256 for page in pages}
+    assert batch.runs == sum(page % 256 == 0 or page - 1 not in pages for page in pages)

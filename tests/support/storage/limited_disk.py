@@ -38,6 +38,8 @@ class File(MemoryStore):
         self.empty_bytes = 0  # zeroing the space below this offset writes nothing
         self.dirty_bytes = self.written_bytes = 0
         self.running_sync = None  # its callback, and how many bytes it writes
+        self.syncing_runs = 0  # how many of its writes do not continue another
+        self._dirty_ranges = set()
         self._durability = Durability(self._start_sync, "file")
 
     def watch_dirty_data(self, watcher):
@@ -46,6 +48,7 @@ class File(MemoryStore):
     def _count(self, offset_bytes, length_bytes, may_be_shared=False):
         self.dirty_bytes += 0 if may_be_shared else length_bytes
         self.written_bytes += length_bytes
+        self._dirty_ranges.add((offset_bytes, offset_bytes + length_bytes))
         self.watcher.add(offset_bytes, length_bytes, may_be_shared)
 
     def _get(self, offset_bytes, into):
@@ -75,6 +78,9 @@ class File(MemoryStore):
     def _start_sync(self, on_synced, writes):
         self.log.append(("flush", 0, self.size_bytes))
         self.running_sync, self.dirty_bytes = (on_synced, self.dirty_bytes), 0
+        ends = {end for _, end in self._dirty_ranges}
+        self.syncing_runs = sum(start not in ends for start, _ in self._dirty_ranges)
+        self._dirty_ranges.clear()
         self.watcher.sync_began()
 
     def end_sync(self, error=None):
