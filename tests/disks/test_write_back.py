@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import mmap
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -151,6 +152,27 @@ async def test_zeroes_count_only_if_the_file_gets_them(
         await node.write(DATA, 0, b"x" * 2 * MIB)
         assert await zeroed_mib(512) == empty_mib
         assert await zeroed_mib(0) == 2
+
+
+@pytest.mark.parametrize("flags", [0x08, 0], ids=["trimmed", "zeroed"])
+@pytest.mark.parametrize("path", ["data.img", pytest.param("data.vhdx", marks=pytest.mark.slow)])
+async def test_partly_zeroed_pages_count_unless_they_are_in_a_hole(tmp_path, counted, path, flags):
+    page_blocks = mmap.PAGESIZE // 512
+
+    async def dirtied_pages(lba, blocks):
+        counted.clear()
+        cdb = bytes.fromhex(f"93 {flags:02x} {lba:016x} {blocks:08x} 0000")
+        await node.good("WRITE SAME", DATA, cdb, data_out=bytes(512))
+        return sum(length for length, _ in counted) / mmap.PAGESIZE
+
+    async with lab(tmp_path, {"path": path}) as (live, node):
+        if not live.app.running.units["data"].anchors:
+            pytest.skip("needs a file system that zeroes ranges itself")
+        await node.write(DATA, 0, b"x" * 8 * mmap.PAGESIZE)
+        assert await dirtied_pages(0, page_blocks) == 0
+        assert await dirtied_pages(page_blocks + 1, 2 * page_blocks) == 2
+        assert await dirtied_pages(4 * page_blocks, page_blocks + 1) == 1
+        assert await dirtied_pages(100 * page_blocks + 1, page_blocks) == 0
 
 
 async def test_kernel_copy_is_counted_as_possibly_shared(tmp_path, monkeypatch, counted):

@@ -8,6 +8,7 @@ thread (`threaded`). Each file has dedicated threads, so a slow disk can exhaust
 import os
 from collections.abc import Sequence
 from functools import partial
+from mmap import PAGESIZE
 
 from ...base import (
     BackingStore,
@@ -17,6 +18,7 @@ from ...base import (
     IoRoute,
     OnComplete,
     OpenFile,
+    Provisioning,
     RouteInUse,
 )
 from ...flush_batch import COPY_FLUSH_S, FlushBatch
@@ -242,6 +244,7 @@ class FileIo(BlockingFile):
         self._require_writable()
         call = partial(self._zero_units, mode, offset_bytes, length_bytes)
         unwritten = await self._threaded.reallocate(offset_bytes, length_bytes, call)
+        await self._count_partial_pages(offset_bytes, offset_bytes + length_bytes)
         unflushed = FlushBatch()
         for at_bytes, zeroes in zero_writes(unwritten):
             await self._threaded.write(at_bytes, (zeroes,))
@@ -249,6 +252,16 @@ class FileIo(BlockingFile):
             if unflushed.is_full and length_bytes > _UNFLUSHED_ZEROES_BYTES:
                 with unflushed.flushing():
                     await self.flush()
+
+    async def _count_partial_pages(self, start_bytes: int, end_bytes: int) -> None:
+        """Count the pages that the kernel has zeroed in the cache, at the ends of a range."""
+        pages = [edge - edge % PAGESIZE for edge in (start_bytes, end_bytes) if edge % PAGESIZE]
+        if not (pages and self.length.is_file):
+            return
+        for extent in await self.extents([(page, page + 1) for page in pages], len(pages)):
+            # A page in a hole stays clean. Counting it would make the drive look fast.
+            if extent.state is Provisioning.MAPPED:
+                self._dirty.add(extent.offset_bytes, PAGESIZE)
 
     def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
         """Make the range read as zeroes, and keep its space."""
