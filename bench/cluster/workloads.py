@@ -204,6 +204,7 @@ _COMMITS = (
         for node_count in (1, 2)
     ),
     _with_commits(_CACHED_SCAN, 2),
+    _with_commits(replace(_COPY, title="write-back copy"), 2),
     *(
         _with_commits(load.variant("threads", "thread route", route=Route.THREADS), 2)
         for load in (_SCAN, _CACHED_SCAN)
