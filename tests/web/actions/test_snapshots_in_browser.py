@@ -199,7 +199,7 @@ async def test_restore_becomes_available_when_silent_sessions_close(tmp_path, br
             await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()
             await expect(dialog.get_by_role("button", name="Restore")).to_be_enabled()
             await expect(dialog.get_by_role("switch")).not_to_be_checked()
-            await expect(dialog).to_contain_text("No sessions will be affected")
+            await expect(dialog).to_contain_text("will be stale")
             await complete(page)
 
 
