@@ -126,6 +126,7 @@ async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab
             assert not await accessibility_violations(page)
         await expect(operations.locator(".badge")).to_have_text("Cancelled")
         assert image.stat().st_size == load_config(lab.config).disks["data"].size_bytes == 4 * MIB
+        assert not (lab.state_dir / "data.restoring").exists()
         await press(operations, "Dismiss")
         with edit_config(lab.config):
             await start_restore(page)

@@ -187,6 +187,8 @@ def _overwrite(disk: RestoredDisk, plan: RestorePlan, restore: RunningRestore) -
         # After step 2, the config and the disk have the new size. The data is sent after this
         # block, so that a failed transfer does not revert the size.
         with disk.expanding(plan.size_bytes):
+            # The steps above may have waited for locks, and a cancellation can still undo them.
+            progress(0, plan.copy.data_bytes)
             _, incoming = stack.enter_context(disk.transfer(plan.copy))
         try:
             # After step 3, the disk has the new data, flushed, and its old identity.
