@@ -13,6 +13,7 @@ from ...storage.base import Provisioning, end_of, whole_blocks
 from .. import limits
 from ..disk_limits import unmap_granularity
 from ..logical_unit import LogicalUnit
+from ..scheduling.drive_estimate import PAGE_BYTES
 from ..sense import invalid_parameter_field, parameter_list_length_error, retry_command
 from ..task import Outcome, Result, Task
 from .admission import check_state
@@ -94,8 +95,9 @@ async def _unmap(
     lu: LogicalUnit, task: Task, extents: list[tuple[int, int]], length: int
 ) -> Result:
     size, part_bytes = lu.block_size, 0
+    has_filled_batch = False
     for lba, blocks in extents:
-        if part_bytes >= _UNMAP_PART_BYTES:
+        if part_bytes >= _UNMAP_PART_BYTES or has_filled_batch:
             await _wait_for_next_part(lu, task)
             part_bytes = 0
         part_bytes += zeroed_bytes(lu, blocks * size)
@@ -105,6 +107,9 @@ async def _unmap(
             else:
                 async with lu.tasks.part(task):
                     await lu.store.deallocate(lba * size, blocks * size)
+        # Even a store that anchors dirties the partial pages at the ends of a range.
+        has_partial_pages = (lba * size) % PAGE_BYTES != 0 or (blocks * size) % PAGE_BYTES != 0
+        has_filled_batch = has_partial_pages and not lu.tasks.write_back.has_room
     if extents and is_durable(lu, task):
         await flush(lu)
     return Result(data_out_length=length)

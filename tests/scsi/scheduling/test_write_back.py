@@ -232,6 +232,23 @@ async def test_unmap_that_only_punches_holes_does_not_wait_between_its_ranges(di
     assert (await command).status == Status.GOOD
 
 
+@pytest.mark.parametrize(("shift", "blocks"), [(1, 8), (0, 9)], ids=["start", "end"])
+async def test_unmap_of_partial_pages_waits_between_its_ranges(disk, shift, blocks):
+    disk.file.capabilities = replace(disk.file.capabilities, anchors=True)
+    cdb, parameters = unmap(4, 1)
+    ranges = "".join(f"{64 * n + shift:016x} {blocks:08x} 00000000" for n in range(4))
+    disk.file.slow = {"deallocate"}
+    disk.file.gate.clear()
+    command = disk.send(cdb, parameters[:8] + bytes.fromhex(ranges))
+    await disk.block()
+    disk.file.gate.set()
+    await settle()
+    assert not command.done()
+    await disk.drain()
+    assert command.result().status == Status.GOOD
+    assert len(disk.file.requests("deallocate")) == 4
+
+
 async def test_burst_of_long_commands_is_admitted_one_batch_at_a_time(disk):
     commands = [disk.send(write_same(16, first_mib=16 * n), BLOCK) for n in range(4)]
     await commands[0]
