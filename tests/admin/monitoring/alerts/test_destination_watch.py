@@ -213,3 +213,10 @@ async def test_lost_identities_are_found_after_the_server_directory_has_moved(si
         assert len(await checked_alerts(live)) == len(DISKS)
         await site.run("backups", "restore-identity")
         assert identities(live) == before
+
+
+def test_empty_server_checks_every_directory_that_may_be_a_destination(site):
+    for name in ("2027", "2027-01-05T03-00-00Z", ".unfinished", "lost+found", "$RECYCLE.BIN"):
+        (site.folder / name).mkdir(parents=True)
+    config = load_config(site.file).model_copy(update={"disks": {}})
+    assert [*destination_watch._folders_to_read(config)] == [site.folder, site.folder / "2027"]
