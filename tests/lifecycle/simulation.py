@@ -292,6 +292,9 @@ class Simulation:
         words = [{"NAME": "spare"}.get(word, word) for word in shlex.split(line)]
         if any(re.fullmatch(r"(.*=)?[A-Z]+", word) for word in words):
             return  # the operator must choose a value
+        if words[0] == "stop" and "&&" in words:  # a restart
+            await self.stop_server()
+            words = words[words.index("&&") + 2 :]
         if words[0] == "serve":
             await self.start_server()
             await self.check()

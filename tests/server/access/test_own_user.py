@@ -227,10 +227,10 @@ def test_commands_that_serve_image_prints_work(tmp_path):
         ip("address add 10.1.0.5/24 dev lan")
         serve = [*program, "serve", "a.img", "--size", "1MiB", "--web", "off"]
         with child(serve, cwd=tmp_path, merge=True) as server:
-            allow = server.wait_for_line(r"^pyiscsi-target (allow \S+ 10\.1\.0\.0/24)$")[1]
+            allow = server.wait_for_line(r"^pyiscsi-target (allow \S+ NETWORK/24)$")[1]
             assert not server.matches("iscsiadm|IscsiTarget")
             run_tool(shlex.split(server.wait_for_line("^qemu-img .*")[0]))
-            run_tool([*program, *shlex.split(allow)])
+            run_tool([*program, *shlex.split(allow.replace("NETWORK", "10.1.0.0"))])
             assert server.stop() == 0
     (target,) = load_config(tmp_path / "a.toml").targets.values()
     assert [*map(str, target.initiators)] == [ME, "10.1.0.0/24"]
