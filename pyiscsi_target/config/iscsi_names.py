@@ -11,12 +11,12 @@ QEMU_IQN = "iqn.2008-11.org.linux-kvm"  # the default initiator name of every QE
 # Default initiator names that are the same on many machines, and the prefixes of others.
 _SHARED_NAMES = (
     QEMU_IQN,
-    "iqn.2009-08.com.sun.virtualbox.initiator",
     "iqn.2010-04.org.ipxe:00000000-0000-0000-0000-000000000000",  # a machine without a UUID
 )
 _SHARED_PREFIXES = (
     "iqn.2007-10.com.github:sahlberg:libiscsi:",  # libiscsi's tools
     "iqn.2010-11.libiscsi:",
+    "iqn.2009-08.com.sun.virtualbox.initiator",
     "iqn.2026-11.org.pyiscsi-target:",  # the client, the validator and the benchmark
 )
 PREFIXES = ("iqn.", "eui.", "naa.")

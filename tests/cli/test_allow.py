@@ -186,6 +186,17 @@ async def test_all_advice_for_a_shared_default_name_includes_the_address(tmp_pat
     assert allowed(path) == [entry]
 
 
+async def test_machines_that_share_a_name_are_listed_separately(tmp_path):
+    name, addresses = "iqn.2008-11.org.linux-kvm", ("192.0.2.7", "198.51.100.7")
+    path = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, targets={TARGET: {"initiators": []}}), tmp_path) as live:
+        for address in addresses:
+            live.app.running.denied_logins.add(name, address, TARGET, "not allowed")
+        status = (await command("status", path)).stdout
+    assert all(f"'{name} at {address}'" in status for address in addresses)
+    assert "any host" in invoke("allow", path, name).stderr
+
+
 @pytest.mark.parametrize(
     ("attempts", "is_allowed"),
     [

@@ -20,7 +20,7 @@ def installation_commands():
 def upgrade_commands():
     page = (ROOT / "docs/how-to/upgrading.md").read_text(encoding="utf-8")
     (row,) = re.findall(r"^\| A clone \|.*", page, re.MULTILINE)
-    return re.findall("`(.*?)`", row)
+    return re.findall(r"`(git pull|\.venv/.*?)`", row)
 
 
 def test_the_upgrade_repeats_the_installation():

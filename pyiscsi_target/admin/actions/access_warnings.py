@@ -16,6 +16,7 @@ from typing import NamedTuple
 from ...config.access.acl_index import RuleIndex, covers
 from ...config.access.acl_order import describe_settings, is_exception, own_settings, why_hidden
 from ...config.editing.access_edits import AccessKey, entries_of
+from ...config.iscsi_names import is_shared_default
 from ...config.model import Config, InitiatorRule, TargetConfig
 from ...config.tables.authentication import CHAP_KEYS
 from ...config.values import User
@@ -78,13 +79,14 @@ def access_warnings(
 
 
 def _open_entries(target: TargetConfig) -> list[InitiatorRule]:
-    """Return the entries that require neither a secret, an exact name nor a specific network."""
+    """Return the entries that require neither a secret, a unique name nor a specific network."""
     if target.chap or not target.enabled:
         return []
     return [
         rule
         for rule in target.initiators
-        if not (rule.chap or rule.has_exact_name)
+        if not rule.chap
+        and (not rule.has_exact_name or is_shared_default(rule.name or ""))
         and (rule.address is None or (rule.network is not None and rule.network.prefixlen == 0))
     ]
 

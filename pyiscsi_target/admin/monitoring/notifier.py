@@ -135,7 +135,10 @@ def _except(alerts: list[Alert], keys: set[AlertKey]) -> list[Alert]:
 
 
 def _entry_of(alert: Alert, names: Mapping[str, str]) -> Entry:
-    text = one_line(shorten(f"{alert.level.capitalize()}: {alert.text} {alert.remedy}", names))
+    remedy = alert.remedy
+    if alert.kind != "initiator_refused":  # an initiator needs the full name of a target
+        remedy = shorten(remedy, names)
+    text = one_line(f"{alert.level.capitalize()}: {shorten(alert.text, names)} {remedy}")
     if alert.command:
         text += f"\n  {one_line(str(alert.command))}"
     # Webhooks rely on the type `failure` to recognize a problem of the server, so even an alert of

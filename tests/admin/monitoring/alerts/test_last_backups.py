@@ -211,6 +211,8 @@ def test_each_problem_of_a_destination_is_reported_and_ends_truthfully(store):
     assert changes(1) == (["JOB"], {})
     backups.job_errors = {}
     assert changes(2) == ([], {"JOB": None})
+    backups.update({"folder": "/srv", "damage": "DAMAGE, and more"}, 2)
+    assert changes(2.5) == (["DAMAGE"], {})
     backups.update({"folder": "/srv", "error": None, "damage": None, "mismatch": None}, 3)
     assert changes(3) == ([], {"DAMAGE": NOT_INHERITED, "MISMATCH": NOT_INHERITED})
 

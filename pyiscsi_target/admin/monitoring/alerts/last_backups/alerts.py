@@ -113,6 +113,7 @@ def _damaged_backups(destination: _Destination) -> Alert | None:
         "Check the drive. The next backup will not inherit the damage:",
         destination.back_up_again(),
         cause=f"{EARLIER_BACKUPS} damaged in {folder}",
+        extent=len(damage),  # it lists the damaged backups
     )
 
 
