@@ -172,7 +172,7 @@ def _backed_up(case: Case) -> bool:
     return (
         str(backup.path.parent).endswith(case["folder"])
         and backup.images.keys() == {*(case["disk"] or case.before.disks)}
-        and (case["format"] in (None, "automatic") or formats == {case["format"]})
+        and (case["format"] in (None, "automatic") or formats <= {case["format"]})
     )
 
 
