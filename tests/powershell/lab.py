@@ -21,7 +21,8 @@ async def reserve_and_vanish(portal: Portal, target: str) -> list[bytes]:
         Session.connect(portal, target, NODES[1]) as other,
     ):
         serials = []
-        for lun, size_bytes in enumerate(SIZES_BYTES):
+        # The new disks of the second cycle avoid the LUNs that the vanished nodes have had.
+        for lun, size_bytes in zip(await owner.report_luns(), SIZES_BYTES, strict=True):
             for session in (owner, other):
                 await session.ready(lun)
             assert (await owner.capacity(lun)).block_count * 512 == size_bytes
