@@ -10,7 +10,7 @@ from ....config.model import Config
 from ....storage.base import StorageError
 from ....util.progress import Progress
 from ...jobs.backup_report import known_destinations
-from ...monitoring.alerts.last_backups import try_report
+from ...monitoring.alerts.last_backups import DAMAGE_FOUND, try_report
 from ..context import ActionContext
 
 
@@ -49,7 +49,7 @@ def damage_summary(backups: Sequence[Backup]) -> str | None:
 
 
 def describe_damage(damaged: Sequence[str]) -> str | None:
-    return f"verification found damage in {', '.join(damaged)}" if damaged else None
+    return f"{DAMAGE_FOUND} {', '.join(damaged)}" if damaged else None
 
 
 def report_damage(config: Config, destination: Path, summary: str | None) -> None:

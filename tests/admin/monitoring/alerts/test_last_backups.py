@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups.damage import describe_damage
 from pyiscsi_target.admin.monitoring.alert_log import NOT_INHERITED, AlertLog
 from pyiscsi_target.admin.monitoring.alerts.last_backups import (
     Job,
@@ -215,6 +216,14 @@ def test_each_problem_of_a_destination_is_reported_and_ends_truthfully(store):
     assert changes(2.5) == (["DAMAGE"], {})
     backups.update({"folder": "/srv", "error": None, "damage": None, "mismatch": None}, 3)
     assert changes(3) == ([], {"DAMAGE": NOT_INHERITED, "MISMATCH": NOT_INHERITED})
+
+
+@pytest.mark.parametrize(("other_error", "count"), [("", 1), ("no space; ", 2)])
+def test_job_that_has_only_found_damage_raises_no_second_alert(store, other_error, count):
+    damage = describe_damage(["monday", "tuesday"])
+    backups = after(store, {"error": None, "damage": damage})
+    backups.job_errors = {"/srv": other_error + damage}
+    assert len(alerts(backups, JOBS)) == count
 
 
 def test_failure_does_not_resolve_an_overdue_backup(store):

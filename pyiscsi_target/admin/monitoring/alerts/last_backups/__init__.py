@@ -18,6 +18,7 @@ from .client import report, running_backup, try_report
 from .events import DriveFound, Forgotten
 from .owners import Owner, backups_of, is_marked, owners_of, without_twins
 from .results import (
+    DAMAGE_FOUND,
     INTERRUPTED,
     Results,
     absent_destinations,
@@ -29,6 +30,7 @@ from .store import LastBackups
 from .watcher import running_lock
 
 __all__ = [
+    "DAMAGE_FOUND",
     "INTERRUPTED",
     "DriveFound",
     "Forgotten",

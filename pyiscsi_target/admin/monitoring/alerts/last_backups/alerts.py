@@ -7,7 +7,7 @@ from itertools import pairwise
 from .....util.remedy import Remedy
 from .....util.times import local_datetime
 from ..alert import EARLIER_BACKUPS, Alert
-from .results import KEPT_TIMES, Results
+from .results import DAMAGE_FOUND, KEPT_TIMES, Results
 from .store import LastBackups
 
 _DAY_S = 86400.0
@@ -82,6 +82,8 @@ def _failed_job(destination: _Destination) -> Alert | None:
     job, error, folder = destination.job, destination.job_error, destination.folder
     if job is None or error is None:
         return None
+    if all(reason.startswith(DAMAGE_FOUND) for reason in error.split("; ")):
+        return None  # damage has its own alert, which the job's next run does not resolve
     text = f'Backup job "{job.name}" (to {folder}) failed: {error.removesuffix(".")}.'
     remedy = "Fix the cause, and run the job again:"
     return Alert("backup_failed", text, remedy, destination.back_up_again(), cause=folder)
