@@ -191,7 +191,7 @@ class Cluster(Simulation):
         return found
 
     async def connect(self, *nodes: Node) -> None:
-        """Let these nodes log in unless they are away, and wait until the server knows who is."""
+        """Let these nodes log in unless they are offline, and wait until the server has noticed."""
         targets = [name for name in self.view.targets if short(name) == TARGET]
         if self.lab.server is None or not targets:
             return

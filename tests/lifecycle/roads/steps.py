@@ -515,7 +515,7 @@ async def _take(life: Cluster, action, seed: int) -> None:
 
 
 async def _finish(life: Cluster) -> None:
-    """Bring back whatever is away, so that it is judged too."""
+    """Reconnect whatever is offline, so that it is judged too."""
     if life.site.is_unplugged:
         await plug(life)
     await events.start(life)

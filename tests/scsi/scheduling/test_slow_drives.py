@@ -152,7 +152,7 @@ async def test_stall_during_a_probe_does_not_enlarge_the_batches(disk):
 
 @pytest.mark.parametrize("fixed_s", [0.01, 0.6])
 async def test_two_busy_disks_keep_their_batches_short(make_disk, fixed_s):
-    """They do not take each other for a fixed cost, because commits would wait for both."""
+    """Neither treats the other's sync as a fixed cost, because commits would wait for both."""
     first, second = make_disk(), make_disk()
     drive = Drive(first, second, fixed_s=fixed_s)
     await drive.run([first.write, second.write] * 300, depth=64)
