@@ -21,7 +21,7 @@ class Progress:
     """The results of a run so far. `save` is called whenever they change."""
 
     def __init__(
-        self, names: Iterable[str], limit_s: float, save: Callable[["Progress"], None]
+        self, names: Iterable[str], limit_s: float, save: Callable[[Progress], None]
     ) -> None:
         self.results: dict[str, list[object]] = {}
         self.missing = dict.fromkeys(names, INTERRUPTED)  # the reason for each name

@@ -24,7 +24,7 @@ class Sample:
     p99_ms: float = 0  # the 99th percentile latency, if the client reports it
     busy_cpus: float = 0  # how many CPUs the busy processes got, if there are any
     flushes: float = 0  # of the drive, per operation, if it is emulated
-    commits: "Sample | None" = None  # of a log that was written at the same time
+    commits: Sample | None = None  # of a log that was written at the same time
 
 
 def measure(target: TargetUnderTest, client: Client, load: Load, disk: int = 0) -> Sample:

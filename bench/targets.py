@@ -35,7 +35,7 @@ class TargetUnderTest:
     first_lun: int
     images: tuple[Path, ...]
     slow_lun: int | None = None  # a LUN whose I/O is delayed
-    start_minimal: Callable[[], AbstractContextManager["TargetUnderTest"]] | None = None
+    start_minimal: Callable[[], AbstractContextManager[TargetUnderTest]] | None = None
     source: Path = ROOT  # the checkout that the server runs from
     prefix: tuple[str, ...] = ()  # goes before the server's command
     directory: Path = Path()  # for temporary images

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def _iscsi_server_process(pytestconfig: pytest.Config) -> "Iterator[ServerProcess]":
+def _iscsi_server_process(pytestconfig: pytest.Config) -> Iterator[ServerProcess]:
     from .embedded import ServerProcess
 
     # The process outlives the first test, which may delete its own working directory.
@@ -20,7 +20,7 @@ def _iscsi_server_process(pytestconfig: pytest.Config) -> "Iterator[ServerProces
 
 
 @pytest.fixture
-def iscsi_target(_iscsi_server_process: "ServerProcess") -> "Iterator[Target]":
+def iscsi_target(_iscsi_server_process: ServerProcess) -> Iterator[Target]:
     """An iSCSI target for one test, with an empty 1 GiB disk: `iscsi_target.url`."""
     from .embedded import Request
 

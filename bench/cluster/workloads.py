@@ -98,7 +98,7 @@ class Workload:
             return self.storage.kind
         return "threads" if self.route is Route.THREADS else "cluster"
 
-    def variant(self, prefix: str, condition: str = "", **changes: object) -> "Workload":
+    def variant(self, prefix: str, condition: str = "", **changes: object) -> Workload:
         """Return the same load under other conditions."""
         title = f"{self.title}, {condition}" if condition else self.title
         return replace(self, name=f"{prefix}-{self.name}", title=title, **changes)

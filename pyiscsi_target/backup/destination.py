@@ -77,7 +77,7 @@ class Backup:
     verification: Verification = field(default_factory=Verification)
 
     @classmethod
-    def load(cls, path: Path) -> "Backup":
+    def load(cls, path: Path) -> Backup:
         backup = cls(path, verification=read_verification(path))
         for name in MANIFESTS:
             if backup.manifest is None:
@@ -88,7 +88,7 @@ class Backup:
         return backup
 
     @property
-    def images(self) -> dict[str, "Image"]:
+    def images(self) -> dict[str, Image]:
         """The images of its disks, by name."""
         disks = {} if self.manifest is None else self.manifest.disks
         return {name: Image(self, name, entry) for name, entry in disks.items()}

@@ -205,7 +205,7 @@ def read_manifest(path: Path) -> Manifest:
         raise ManifestError(
             f'{path}: is not a valid manifest: "{key}" is missing or wrong'
         ) from None
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         raise ManifestError(f"{path}: is damaged or is not a manifest") from None
     names = {*manifest.files, *manifest.file_digests}
     if CONFIG not in names or not all(map(_SMALL_FILE.fullmatch, names)):
@@ -238,7 +238,7 @@ def read_verification(backup: Path) -> Verification:
     """Return a backup's recorded verification results, which are empty if they cannot be read."""
     try:
         return Verification.model_validate_json(read_small(backup / VERIFICATION))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Verification()
 
 

@@ -84,7 +84,7 @@ def has_intact_changes(child: Image, parent: Image, progress: Progress) -> bool:
 
 async def _changed_records(
     child: Image, parent: Image, progress: Progress
-) -> AsyncGenerator[tuple[int, bytes], None]:
+) -> AsyncGenerator[tuple[int, bytes]]:
     """Yield the parent's records, updated with the digests of the child's own data."""
     size_bytes = child.entry.size_bytes
     old = Records(read_records(parent.path, size_bytes))

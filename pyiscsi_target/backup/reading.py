@@ -84,7 +84,7 @@ async def read_image(
     check: Check,
     verified_parent: Image | None = None,
     progress: Progress = lambda done, total: None,
-) -> AsyncGenerator[Piece, None]:
+) -> AsyncGenerator[Piece]:
     """Yield the blocks of an image that may have data, and record all damage in `check`.
 
     Damaged chunks are yielded as they are, or as zeroes if they cannot be read. With a

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import click
@@ -30,8 +30,6 @@ from .common.output import echo
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
 WEB_PORT = 9860
-
-T = TypeVar("T")
 
 
 class Interrupted(Exception):
@@ -138,7 +136,7 @@ def _web_process(server: DemoServer) -> WebProcess:
         return WebProcess(Endpoint("127.0.0.1", 0), server.state_dir)
 
 
-async def _unless_stopped(server: DemoServer, running: Coroutine[Any, Any, T]) -> T:
+async def _unless_stopped[T](server: DemoServer, running: Coroutine[Any, Any, T]) -> T:
     """Await `running`. Raises Interrupted if Ctrl-C or SIGTERM stops the server first."""
     work = asyncio.create_task(running)
     stop = asyncio.create_task(server.app.run_until_stopped())

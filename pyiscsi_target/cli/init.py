@@ -4,7 +4,6 @@ import re
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
@@ -28,8 +27,6 @@ from .common.results import add_result, json_result, wants_json
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
-
-T = TypeVar("T")
 
 
 class _Disk(click.ParamType):  # type: ignore[type-arg]  # not generic before click 8.4
@@ -146,7 +143,7 @@ def _print_next_step(config: Path) -> None:
     echo(shell.join(["pyiscsi-target", "serve", str(config)]))
 
 
-def _ask(question: str, default: Sequence[str], read: Callable[[str], T]) -> T:
+def _ask[T](question: str, default: Sequence[str], read: Callable[[str], T]) -> T:
     """Prompt for space-separated values until all of them are valid."""
 
     def checked(text: str) -> T:

@@ -44,7 +44,7 @@ def read_chap_file(path: str | os.PathLike[str]) -> Credentials:
         raise ValueError(f"{path} {error}") from None
     try:
         keys = tomllib.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError(f"{path} is not TOML; expected {FORM}") from None
     return _credentials(path, keys)
 

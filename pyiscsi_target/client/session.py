@@ -78,7 +78,7 @@ class Session:
         initiator: Initiator | None = None,
         *,
         timeout_s: float = TIMEOUT_S,
-    ) -> "Connecting":
+    ) -> Connecting:
         """Log in: `session = await Session.connect(...)`, or `async with Session.connect(...) as`.
 
         The second form logs out at the end of the block. The login follows redirects. `timeout_s`

@@ -347,7 +347,7 @@ def _file_of(path: object, base_dir: Path) -> str | None:
         return None
     try:
         return schemes.resolve_path(path, base_dir)
-    except (OSError, ValueError):  # not a valid path: DiskConfig reports that
+    except OSError, ValueError:  # not a valid path: DiskConfig reports that
         return None
 
 

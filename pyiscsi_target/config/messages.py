@@ -145,7 +145,7 @@ def _existing(path: KeyPath, data: Any) -> KeyPath:
             try:
                 data = data[part]  # type: ignore[index]
                 continue
-            except (LookupError, TypeError):
+            except LookupError, TypeError:
                 return path[: depth + 1]
         return path[:depth]
     return path
@@ -286,7 +286,7 @@ class KeyLines:
         try:
             self._index(tomlkit.parse(text), _mark_block)
             self._index(tomlkit.parse(text), _mark_inside)
-        except (TOMLKitError, LookupError, TypeError, ValueError, RecursionError):
+        except TOMLKitError, LookupError, TypeError, ValueError, RecursionError:
             pass  # a message without a line is better than none
 
     def _index(self, document: tomlkit.TOMLDocument, mark_all: _Marker) -> None:

@@ -407,7 +407,7 @@ class Secret:
     def why_unavailable(self) -> str | None:
         return None if self.is_available else self.problem
 
-    def with_error(self, error: SecretFileError) -> "Secret":
+    def with_error(self, error: SecretFileError) -> Secret:
         """Return a copy of the secret that records why its file can no longer be used."""
         return Secret(self._value, self.path, error)
 

@@ -40,7 +40,7 @@ class Wait:
 class Node:
     """A node with its session and its displayed state. `other` is its peer."""
 
-    other: "Node"
+    other: Node
 
     def __init__(self, name: str, portal: Portal, target: str, scene: Scene) -> None:
         """Create a node whose fixed initiator name and ISID make every session the same nexus."""
@@ -148,7 +148,7 @@ class Node:
         _, keys = await self._disk.read_keys()
         return set(keys)
 
-    async def sees_owner(self, owner: "Node") -> bool:
+    async def sees_owner(self, owner: Node) -> bool:
         """Return True if `owner` is registered and holds the reservation."""
         held = await self._disk.read_reservation()
         is_holder = held is not None and (held.key, held.type) == (owner.key, TYPE)

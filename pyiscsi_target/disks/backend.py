@@ -93,7 +93,7 @@ class Backend(ABC):
         self.backup_with = backup_with
         self.files = OpenFiles()  # empty, unless the backend records the files that it opens
 
-    def successor(self, config: DiskConfig) -> "Backend":
+    def successor(self, config: DiskConfig) -> Backend:
         """Return a new, unconfigured backend for the same disk, of the kind that `config` needs."""
         kind = backend_of(config)
         return kind(self.name, self.records, self.base_dir, self.changed, self.backup_with)

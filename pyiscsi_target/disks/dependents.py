@@ -22,7 +22,7 @@ from functools import partial
 from itertools import chain, pairwise
 from pathlib import Path
 from threading import Lock, Thread
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ..config.model import Config
 from ..state.store import StateError
@@ -44,7 +44,6 @@ The function blocks. It is passed down from `backup.originals`, which this packa
 STALL_S = 2.0
 _START_NEXT_S = 0.05  # if a directory takes longer than this, start on the next one
 
-_T = TypeVar("_T")
 
 _stalled: dict[Path, Thread] = {}  # by directory, so that a process waits only once for a hung one
 
@@ -317,12 +316,12 @@ class Dependents:
     def _parent_of(self, image: Path, image_format: ImageFormat) -> Path | None:
         return self._once(_real_parent_of, image, image_format)
 
-    def _once(self, read: Callable[..., _T], *arguments: Hashable) -> _T:
+    def _once[T](self, read: Callable[..., T], *arguments: Hashable) -> T:
         key = read.__name__, *arguments
         with self._locks.setdefault(key, Lock()):
             if key not in self._results:
                 self._results[key] = read(*arguments)
-            result: _T = self._results[key]
+            result: T = self._results[key]
             return result
 
 
@@ -350,7 +349,7 @@ def _is_readable(image: Path) -> bool:
     try:
         with unlocked(image) as file:
             file.read_blocking(0, 1)
-    except (OSError, StorageError):
+    except OSError, StorageError:
         return False
     return True
 

@@ -19,7 +19,7 @@ def device_events(on_change: Callable[[int], object]) -> Iterator[None]:
     """During the block, call `on_change` with the number (`st_rdev`) of each changed device."""
     try:
         events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _KOBJECT_UEVENT)
-    except (AttributeError, OSError):  # only Linux has AF_NETLINK
+    except AttributeError, OSError:  # only Linux has AF_NETLINK
         yield
         return
 

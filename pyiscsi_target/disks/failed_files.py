@@ -51,6 +51,6 @@ async def _flush(disk: ServedDisk) -> bool:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             await shielded(disk.unit.store.flush())
-    except (StorageError, TimeoutError):
+    except StorageError, TimeoutError:
         return False
     return True

@@ -366,7 +366,7 @@ def _exists(image: Path) -> bool:
     """Return whether the file exists. Raises StorageError if that cannot be determined."""
     try:
         image.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except OSError as error:
         raise open_error(error, str(image)) from error

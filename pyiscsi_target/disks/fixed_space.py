@@ -42,7 +42,7 @@ class FixedSpace:
     @classmethod
     async def of(
         cls, backend: Backend, store: BackingStore, reserves: Reserves | None = None
-    ) -> "FixedSpace":
+    ) -> FixedSpace:
         """Create a `FixedSpace` for a disk, before an operation changes its image."""
         image = _flat_image(store)
         plan = None

@@ -2,14 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 MAX_CONCURRENT = 16
 
-T = TypeVar("T")
 
-
-async def for_each(items: Collection[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_each[T](items: Collection[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all items. If one fails, cancel the others, and raise its error."""
     left = iter(items)
 

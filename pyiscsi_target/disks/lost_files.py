@@ -205,7 +205,7 @@ def _examine(
             may_move = configured is None or os.path.exists(configured)
             if _finds_parent(child, file, may_move=may_move):
                 return None
-    except (OSError, StorageError):
+    except OSError, StorageError:
         fate = _fate_without_path(file)
         is_deleted = fate is Fate.MISSING
         return LostFile(known.real_path, file, opened, is_parent, fate, is_only_copy=is_deleted)
@@ -311,7 +311,7 @@ def _finds_parent(child: Child, parent: OpenFile, *, may_move: bool) -> bool:
             return False
         with unlocked(path) as found:
             return found.size_bytes == parent.size_bytes and child.accepts_parent(found)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except PermissionError as error:
         if not is_denial(error):

@@ -31,12 +31,12 @@ class Scope:
     def of(cls, disks: Iterable[str], *, config: bool = False) -> Self:
         return cls(frozenset(disks), config)
 
-    def __or__(self, other: "Scope") -> "Scope":
+    def __or__(self, other: Scope) -> Scope:
         return Scope(
             self.disks | other.disks, self.config or other.config, self.all_disks or other.all_disks
         )
 
-    def overlaps(self, other: "Scope") -> bool:
+    def overlaps(self, other: Scope) -> bool:
         if self.config and other.config:
             return True
         if self.all_disks or other.all_disks:

@@ -152,7 +152,7 @@ def decode_record(record: Any) -> State | None:
         # Reject a value of the wrong type, which `_decode` would silently convert.
         is_exact = _encode(state).items() <= record.items()
         return state if is_exact and _is_within_limits(state) else None
-    except (KeyError, TypeError, ValueError, OverflowError, RecursionError):
+    except KeyError, TypeError, ValueError, OverflowError, RecursionError:
         return None
 
 

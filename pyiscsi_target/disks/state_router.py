@@ -68,7 +68,7 @@ class StateRouter(StateStore):
             document_name(disk): owner for disk, owner in self._locations.items() if owner
         }
 
-    def take_former(self, path: str, names: Sequence[str]) -> "StateRouter":
+    def take_former(self, path: str, names: Sequence[str]) -> StateRouter:
         """Forget where the state of the former disks `names` is, and return a router for it.
 
         New disks can then use these names, with their state in any location. The returned router

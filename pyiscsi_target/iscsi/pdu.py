@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from struct import Struct
-from typing import Any, ClassVar, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Protocol, Self
 
 from .constants import BHS_LENGTH, FINAL, IMMEDIATE, OPCODE_MASK, RESERVED_TAG, Opcode, Stage
 
@@ -59,13 +59,12 @@ class TargetPdu(Protocol):
 
 
 BY_OPCODE: dict[int, type[Pdu]] = {}
-_P = TypeVar("_P", bound=Pdu)
 
 
-def _layout(opcode: Opcode, layout: str) -> Callable[[type[_P]], type[_P]]:
+def _layout[P: Pdu](opcode: Opcode, layout: str) -> Callable[[type[P]], type[P]]:
     """Decorate the class of a PDU with its opcode and layout."""
 
-    def attach(cls: type[_P]) -> type[_P]:
+    def attach(cls: type[P]) -> type[P]:
         cls.LAYOUT = Struct(">" + layout)
         assert cls.LAYOUT.size == BHS_LENGTH, cls
         cls.OPCODE = opcode

@@ -34,7 +34,7 @@ class Account:
     groups: frozenset[int]
 
     @classmethod
-    def named(cls, name: str) -> "Account":
+    def named(cls, name: str) -> Account:
         """Look up a user's name or number. Raises KeyError."""
         assert sys.platform != "win32"  # for mypy
         import pwd

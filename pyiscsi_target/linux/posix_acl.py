@@ -32,7 +32,7 @@ def read(path: Path | str) -> bytes | None:
     assert sys.platform == "linux"  # for mypy
     try:
         return os.getxattr(path, _ATTRIBUTE)
-    except (OSError, AttributeError):  # there is no ACL, or Python on musl lacks `getxattr`
+    except OSError, AttributeError:  # there is no ACL, or Python on musl lacks `getxattr`
         return None
 
 

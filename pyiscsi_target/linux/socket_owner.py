@@ -65,7 +65,7 @@ def would_be_own_user(source: str) -> bool:
     """
     try:
         return _reports_owners() or ip_address(source).is_loopback
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from ..client import (
     ClientError,
@@ -37,8 +36,6 @@ from .workloads import DiskInfo, Load, Measured
 _MIB = 1 << 20
 # `fill` flushes after this much, which even a slow drive can do before the timeout.
 _FLUSH_BYTES = 32 * _MIB
-
-_Event = TypeVar("_Event")
 
 
 def run(disk: DiskInfo, load: Load, seconds: float, timeout_s: float) -> Measured:
@@ -95,7 +92,7 @@ class _Connection:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         _use_kernel_timeout(self._socket, timeout_s)
 
-    def __enter__(self) -> "_Connection":
+    def __enter__(self) -> _Connection:
         try:
             if (report := on_connected.get()) is not None:
                 report(*self._socket.getsockname()[:2])
@@ -157,7 +154,7 @@ class _Connection:
             raise CommandFailed(name, self._disk.lun, result)
         self._attentions += 1
 
-    def _wait_for(self, kind: type[_Event]) -> _Event:
+    def _wait_for[E](self, kind: type[E]) -> E:
         started_ns = time.perf_counter_ns()
         while True:
             length = self._exchange(time.perf_counter_ns() - started_ns)
@@ -177,7 +174,7 @@ class _Connection:
             if outgoing := self._engine.take_outgoing():
                 self._socket.sendall(b"".join(outgoing))
             length = self._socket.recv_into(self._engine.writable())
-        except (TimeoutError, BlockingIOError):  # Python's timeout, or the kernel's
+        except TimeoutError, BlockingIOError:  # Python's timeout, or the kernel's
             raise ConnectionLost(
                 self._disk.portal, f"no response within {format_number(self._timeout_s)} s"
             ) from None

@@ -81,7 +81,7 @@ class Latencies:
         self._counts[index] += 1
         self.count += 1
 
-    def merge(self, other: "Latencies") -> None:
+    def merge(self, other: Latencies) -> None:
         for index, count in enumerate(other._counts):
             self._counts[index] += count
         self.count += other.count
@@ -114,7 +114,7 @@ class Measured:
         share = _CPU_BOUND_AT_DEPTH_1 if load.depth == 1 else _CPU_BOUND
         return self.cpu_s >= share * self.elapsed_s
 
-    def merge(self, other: "Measured") -> None:
+    def merge(self, other: Measured) -> None:
         self.elapsed_s += other.elapsed_s
         self.cpu_s += other.cpu_s
         self.latencies.merge(other.latencies)

@@ -118,7 +118,7 @@ class Identity:
         naa: bytes | None = None,
         eui64: bytes | None = None,
         t10_id: str | None = None,
-    ) -> "Identity":
+    ) -> Identity:
         """Derive an identity from a random 64-bit `seed`.
 
         `naa`, `eui64` and `t10_id` are designators that the disk had on another target. If any is

@@ -1,6 +1,6 @@
 """What a connection needs from the server. `connections` and `sessions` implement it."""
 
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ..iscsi.target.events import LoginFailed, LoginHeld
 from ..iscsi.target.login import LoginResult
@@ -11,8 +11,6 @@ from .close_reason import CloseReason
 from .limits.time_slices import TimeSlices
 from .portal import Peer
 from .tracing.monitor import Monitor
-
-_C = TypeVar("_C", contravariant=True)  # stands for `Connection`, which cannot be imported here
 
 
 class OpenSession(Protocol):
@@ -32,17 +30,17 @@ class OpenSession(Protocol):
     def log_fields(self) -> dict[str, str]: ...
 
 
-class ConnectionOwner(Protocol[_C]):
-    """The server, as a connection sees it."""
+class ConnectionOwner[C](Protocol):
+    """The server, as a connection sees it. `C` is `Connection`, which cannot be imported here."""
 
     time_slices: TimeSlices
     monitor: Monitor
 
-    def open_session(self, login_result: LoginResult, connection: _C) -> OpenSession:
+    def open_session(self, login_result: LoginResult, connection: C) -> OpenSession:
         """Open the session that a login has negotiated. Raises LoginError."""
         ...
 
-    def login_held(self, event: LoginHeld, connection: _C) -> None:
+    def login_held(self, event: LoginHeld, connection: C) -> None:
         """Find out which server has the target, and then call `continue_login`."""
         ...
 
@@ -52,11 +50,11 @@ class ConnectionOwner(Protocol[_C]):
         """Abort the commands of a session whose last connection has closed. Some may still run."""
         ...
 
-    def connection_closed(self, connection: _C) -> None:
+    def connection_closed(self, connection: C) -> None:
         """Called when a connection's socket has been closed."""
         ...
 
-    def connection_ended(self, connection: _C) -> None:
+    def connection_ended(self, connection: C) -> None:
         """Called when the last command of a closed connection has ended."""
         ...
 

@@ -391,7 +391,7 @@ class PortalListener:
         for _ in range(ACCEPTS_PER_WAKE_UP):
             try:
                 accepted, remote = self.socket.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 # After an error such as too many open files, the socket stays readable, so pause.

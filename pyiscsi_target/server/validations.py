@@ -6,8 +6,6 @@ before it logs in. No initiator has access to that socket. The mark affects only
 and which registrations snapshots and backups omit.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

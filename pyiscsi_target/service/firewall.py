@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from ..config.messages import Message
@@ -15,8 +14,6 @@ from ..server import local_addresses
 from ..windows.firewall_policy import Block, Cause, Network, Policy
 from .steps import Step
 from .system import System
-
-T = TypeVar("T")
 
 _REMEDIES = {
     Cause.NO_ALLOW_RULE: "run: New-NetFirewallRule -DisplayName iSCSI-{port} -Protocol TCP"
@@ -103,7 +100,7 @@ def blocked_link(url: str, services: Collection[str]) -> Iterator[str]:
     return _with_firewall(partial(find_blocked_link, url, services))
 
 
-def _with_firewall(find: Callable[[Policy, Mapping[str, Network]], Iterator[T]]) -> Iterator[T]:
+def _with_firewall[T](find: Callable[[Policy, Mapping[str, Network]], Iterator[T]]) -> Iterator[T]:
     if sys.platform != "win32":
         return
     from ..windows import firewall

@@ -202,7 +202,7 @@ class ProgramDirectory:
     def set_launcher(self, content: bytes) -> None:
         try:
             write_atomically(self.launcher, content)
-        except (FileInUse, PermissionError):
+        except FileInUse, PermissionError:
             # The launcher is running, so it cannot be replaced. `_delete` renames it instead.
             self._delete(self.launcher)
             write_atomically(self.launcher, content)
@@ -261,7 +261,7 @@ class ProgramDirectory:
     def _delete(self, file: Path) -> None:
         try:
             remove(file, missing_ok=True, timeout_s=0)
-        except (FileInUse, PermissionError):  # a running program or library can only be renamed
+        except FileInUse, PermissionError:  # a running program or library can only be renamed
             self.versions.mkdir(exist_ok=True)
             rename(file, self.versions / f"{uuid.uuid4().hex}{_DELETED}")
 

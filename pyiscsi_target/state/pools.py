@@ -7,7 +7,6 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Thread
-from typing import Generic, TypeVar
 
 from ..storage.base import StorageError
 from ..storage.ceph.claims import CLAIMS, Claim, claims_in
@@ -22,8 +21,6 @@ ANSWER_S = 5.0  # how long to wait for a pool, whose OSD may hang
 
 PoolName = tuple[str, str]
 """A pool and a namespace, which is usually empty."""
-
-_Object = TypeVar("_Object", bound=ObjectReader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,24 +43,24 @@ class NoPool(StateError):
         self.pool = pool
 
 
-class _Objects(ABC, Generic[_Object]):
+class _Objects[T: ObjectReader](ABC):
     """Opens state objects on demand. All methods block and raise StateError."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._client: SharedCluster | None = None
         self._pools = ExitStack()
-        self._objects: dict[PoolName, _Object] = {}
+        self._objects: dict[PoolName, T] = {}
         self._asked: dict[PoolName, Future[None]] = {}  # pools that have not responded yet
 
-    def open(self, pools: Iterable[PoolName]) -> dict[PoolName, _Object]:
+    def open(self, pools: Iterable[PoolName]) -> dict[PoolName, T]:
         """Open the objects in these pools, in an order that is the same on all servers."""
         for name in sorted(set(pools)):
             if name not in self._objects:
                 self._objects[name] = self._open(name)
         return self._objects
 
-    def _open(self, name: PoolName) -> _Object:
+    def _open(self, name: PoolName) -> T:
         client = self.client
         self._require_answer(name)
         try:
@@ -76,7 +73,7 @@ class _Objects(ABC, Generic[_Object]):
         return self._make(SharedObject(pool, self._cluster.name), where)
 
     @abstractmethod
-    def _make(self, shared: SharedObject, where: str) -> _Object:
+    def _make(self, shared: SharedObject, where: str) -> T:
         """Return the state object for a Ceph object that has just been opened."""
 
     def _require_answer(self, name: PoolName) -> None:
@@ -99,7 +96,7 @@ class _Objects(ABC, Generic[_Object]):
             raise NoPool(str(error), name) from error
         del self._asked[name]
 
-    def _ask(self, name: PoolName, answered: "Future[None]") -> None:
+    def _ask(self, name: PoolName, answered: Future[None]) -> None:
         """Probe a pool by reading each object that the server needs, and complete `answered`.
 
         The objects may be on different OSDs, any of which may hang.
@@ -149,7 +146,7 @@ class _Objects(ABC, Generic[_Object]):
                 raise NoPool(str(error), None) from error
         return self._client
 
-    def check(self) -> None:
+    def check(self) -> None:  # noqa: B027
         """Do nothing. Only `OwnedObjects` has an ownership to verify."""
 
     def leave(self, successor: str | None = None) -> None:

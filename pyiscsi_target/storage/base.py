@@ -441,7 +441,7 @@ class BackingStore(ABC):
         self,
         offset_bytes: int,
         length_bytes: int,
-        destination: "BackingStore",
+        destination: BackingStore,
         destination_offset_bytes: int,
         *,
         thin: bool,
@@ -472,7 +472,7 @@ class BackingStore(ABC):
         return copied
 
     async def share(
-        self, offset_bytes: int, length_bytes: int, destination: "BackingStore", at_bytes: int
+        self, offset_bytes: int, length_bytes: int, destination: BackingStore, at_bytes: int
     ) -> int:
         """Copy a mapped range within the kernel for `copy_to`, and return the bytes copied.
 

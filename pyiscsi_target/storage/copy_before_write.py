@@ -61,7 +61,7 @@ class _Saved:
     """The chunks of one block whose old content has been saved, and their slots."""
 
     mask: int = 0
-    slots: "array[int]" = field(default_factory=lambda: array("I", bytes(4 * BLOCK_CHUNKS)))
+    slots: array[int] = field(default_factory=lambda: array("I", bytes(4 * BLOCK_CHUNKS)))
 
 
 class CopyBeforeWrite:

@@ -95,7 +95,7 @@ class DirtyBitmap:
         """Return the size of the blocks that have dirty chunks."""
         return sum(len(page) - page.count(0) for page in self.pages.values()) * BLOCK_BYTES
 
-    def update(self, other: "DirtyBitmap") -> None:
+    def update(self, other: DirtyBitmap) -> None:
         """Add all chunks of another bitmap."""
         for number, page in other.pages.items():
             union = int.from_bytes(page) | int.from_bytes(self.pages[number])
@@ -107,7 +107,7 @@ class DirtyBitmap:
             yield number.to_bytes(8) + page.tobytes()
 
     @classmethod
-    def unpacked(cls, page_count: int, read: Callable[[int], bytes]) -> "DirtyBitmap":
+    def unpacked(cls, page_count: int, read: Callable[[int], bytes]) -> DirtyBitmap:
         """Read what `packed` has yielded. Raises ValueError if it is truncated."""
         bitmap = cls()
         for _ in range(page_count):

@@ -54,4 +54,4 @@ class DiskRequest:
     accepts_parent: bool = False
     may_be_partly_deleted: bool = False
     locks: Locks | None = None
-    layers: "KeptLayers | None" = None
+    layers: KeptLayers | None = None

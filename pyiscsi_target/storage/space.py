@@ -71,7 +71,7 @@ class SpacePlan:
     _credit_bytes: int = field(default=0, init=False)
     _datasets: dict[int, str] | None = field(default=None, init=False)  # from `_other_datasets`
 
-    def temporary(self) -> "SpacePlan":
+    def temporary(self) -> SpacePlan:
         """Return the plan of an operation that gives its space back, such as a merge. Blocking.
 
         It may take half of what is free now, even if that is less than the reserve. Otherwise

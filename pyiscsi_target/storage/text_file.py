@@ -28,7 +28,7 @@ def is_text_file(path: Path) -> bool:
         if not 0 < path.stat().st_size <= MAX_TEXT_BYTES:
             return False
         text = decode_text(path.read_bytes(), errors="replace")
-    except (OSError, TextFileError):  # opening the file as a disk will report an OSError
+    except OSError, TextFileError:  # opening the file as a disk will report an OSError
         return False
     # Text in a Windows code page has a few undecodable bytes, and a disk full of FFh has no others.
     is_mostly_decoded = text.count("\N{REPLACEMENT CHARACTER}") <= len(text) // 2

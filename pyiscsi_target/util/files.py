@@ -17,7 +17,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 from ..windows.errors import DRIVE_ERRORS, is_denial, windows_code
 
@@ -26,7 +25,6 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-T = TypeVar("T")
 
 REPLACES_OPEN_FILES = sys.platform != "win32"
 RETRY_S = 3.0  # short, because initiators may be waiting
@@ -59,7 +57,7 @@ class OpenedExclusively(FileInUse):
     """Another Windows program has opened the file in a mode that keeps this one from opening it."""
 
 
-def retry(call: Callable[[], T], timeout_s: float = RETRY_S, denied_s: float = inf) -> T:
+def retry[T](call: Callable[[], T], timeout_s: float = RETRY_S, denied_s: float = inf) -> T:
     """Repeat a call while its error may mean that another program has a file open on Windows.
 
     An error that may also mean a lack of permission is retried for at most `denied_s` in a row.
@@ -346,6 +344,6 @@ def is_link(path: Path) -> bool:
     """Return True for a symbolic link or a junction, but not for the mount point of a volume."""
     try:
         path.readlink()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return not os.path.exists(path) or path.resolve() != path.parent.resolve() / path.name

@@ -10,9 +10,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 STOP = object()  # a periodic callback returns this to end its timer
 
@@ -47,7 +45,7 @@ class BackgroundTasks:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-def run_inline(work: Awaitable[T]) -> T:
+def run_inline[T](work: Awaitable[T]) -> T:
     """Return the result of a coroutine that never suspends, without an event loop."""
     try:
         next(work.__await__())
@@ -57,7 +55,7 @@ def run_inline(work: Awaitable[T]) -> T:
     raise AssertionError(f"{work} needs an event loop")
 
 
-async def uninterrupted(work: Awaitable[T]) -> T:
+async def uninterrupted[T](work: Awaitable[T]) -> T:
     """Await `work` to its end, and defer any cancellation of this task until then."""
     task = asyncio.ensure_future(work)
     cancelled: asyncio.CancelledError | None = None

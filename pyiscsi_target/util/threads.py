@@ -6,17 +6,15 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from contextvars import copy_context
 from threading import Thread
-from typing import Any, TypeVar
-
-R = TypeVar("R")
+from typing import Any
 
 
-async def shielded(work: Coroutine[Any, Any, R]) -> R:
+async def shielded[R](work: Coroutine[Any, Any, R]) -> R:
     """Await work that must finish even if the caller is cancelled, such as a flush."""
     return await asyncio.shield(asyncio.ensure_future(work))
 
 
-async def result_of(future: asyncio.Future[R]) -> R:
+async def result_of[R](future: asyncio.Future[R]) -> R:
     """Return the result of a future, which continues if the caller is cancelled.
 
     Unlike `asyncio.shield` since Python 3.14, this logs no traceback if the future then fails and
@@ -31,7 +29,7 @@ def _forget(result: object) -> None:
     pass
 
 
-async def run_in_thread(call: Callable[[], R], discard: Callable[[R], object] = _forget) -> R:
+async def run_in_thread[R](call: Callable[[], R], discard: Callable[[R], object] = _forget) -> R:
     """Run a call that may hang in a dedicated daemon thread.
 
     `asyncio.to_thread` shares a small pool, which hung calls would exhaust. If the caller is

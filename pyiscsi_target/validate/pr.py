@@ -6,7 +6,6 @@ target responds unexpectedly.
 """
 
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from ..client import BadAnswer, CommandFailed, HeldReservation, ReservationType, Status
 from ..scsi.sense import Asc
@@ -20,10 +19,8 @@ REGISTRATION_PREEMPTED: Attention = Asc.REGISTRATIONS_PREEMPTED.value
 RESERVATION_PREEMPTED: Attention = Asc.RESERVATIONS_PREEMPTED.value
 RESERVATION_RELEASED: Attention = Asc.RESERVATIONS_RELEASED.value
 
-T = TypeVar("T")
 
-
-async def done(nexus: Nexus, what: str, pending: Awaitable[T]) -> T:
+async def done[T](nexus: Nexus, what: str, pending: Awaitable[T]) -> T:
     """Return the response to a request, which must be GOOD and well formed."""
     try:
         return await pending

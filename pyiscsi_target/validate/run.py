@@ -197,7 +197,7 @@ async def _try_to_restore_scratch(cluster: Cluster) -> None:
     try:
         async with asyncio.timeout(cluster.options.check_timeout_s):
             await _restore_scratch(cluster)
-    except (ClientError, TimeoutError, Failed, Skipped):
+    except ClientError, TimeoutError, Failed, Skipped:
         _log.debug("the clean-up will restore the scratch blocks", exc_info=True)
 
 
@@ -205,7 +205,7 @@ async def _skip_if_others_registered(result: CheckResult, cluster: Cluster) -> C
     """Turn a failure into a skip if another initiator has registered in the meantime."""
     try:
         others = await cluster.foreign_keys() if cluster.first.connected else []
-    except (ClientError, Failed):
+    except ClientError, Failed:
         return result
     if not others:
         return result
@@ -258,5 +258,5 @@ async def _identify(cluster: Cluster) -> TargetFacts:
         vendor, product, revision = map(field_text, (data[8:16], data[16:32], data[32:36]))
         facts = replace(facts, vendor=vendor, product=product, revision=revision)
         return replace(facts, serial=field_text(await read_page(cluster.first, SERIAL_NUMBER)))
-    except (ClientError, Failed):
+    except ClientError, Failed:
         return facts

@@ -17,6 +17,7 @@ Request bodies are buffered in memory, so their size is limited.
 import asyncio
 import logging
 from collections.abc import Container
+from contextlib import suppress
 from enum import IntEnum
 from http import HTTPStatus
 from secrets import compare_digest
@@ -95,10 +96,8 @@ class Access:
             current_origin.set(Origin(kind, client_address(scope)))
         if role is Role.SIGNED_IN:
             send = self._while_signed_in(token, send)
-        try:
+        with suppress(_SignedOut):  # even if a task group has wrapped the exception
             await self._app({**scope, "auth": role}, _limited(receive, limit), send)
-        except* _SignedOut:  # a task group may have wrapped the exception
-            pass
 
     def _warn_of_proxy(self, scope: Scope) -> None:
         if not self._has_warned_of_proxy and may_be_unmarked_proxy(scope):

@@ -10,8 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from ..admin.actions.disk_inventory import list_disks
 from ..admin.jobs.backup_report import known_destinations

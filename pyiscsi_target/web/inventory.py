@@ -5,10 +5,9 @@ import json
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import TypedDict, get_args
 
 from fastapi import APIRouter
-from typing_extensions import TypedDict
 
 from ..admin.actions.backups.web_backups import device_of, disks_by_device, is_permitted
 from ..admin.actions.context import ActionContext
@@ -32,8 +31,6 @@ from ..util.threads import result_of, run_in_thread
 from .actions.previews import read_timeout
 from .drives import DriveInfo, list_drives
 from .feed import Feed
-
-T = TypeVar("T")
 
 
 class InventoryReport(Inventory):
@@ -193,7 +190,7 @@ class _Reader:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
-    async def read(self, read: Callable[[], T]) -> T:
+    async def read[T](self, read: Callable[[], T]) -> T:
         """Return the result of `read`. Raises ExpectedError."""
         async with read_timeout():
             await self._lock.acquire()
@@ -201,7 +198,7 @@ class _Reader:
             task.add_done_callback(self._finished)
             return await result_of(task)
 
-    def _finished(self, task: asyncio.Task[T]) -> None:
+    def _finished[T](self, task: asyncio.Task[T]) -> None:
         self._lock.release()
         if not task.cancelled():
             task.exception()  # retrieve it, in case the caller has timed out

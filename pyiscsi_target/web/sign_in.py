@@ -5,11 +5,10 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import TypeVar
+from typing import TypedDict
 
 from fastapi import APIRouter, HTTPException, Request
 from pydantic import BaseModel, SecretStr
-from typing_extensions import TypedDict
 
 from ..admin.actions.context import ActionContext
 from ..admin.control.applied_config import running_config
@@ -24,8 +23,6 @@ from .access import ACCOUNT, SIGN_IN, Role, bearer_token
 from .actions.previews import read_in_thread
 from .client import client_address, is_secure
 from .throttle import DELAY_MAX_S, Throttle, TooManyAttempts
-
-T = TypeVar("T")
 
 _INSECURE = "passwords are accepted only over HTTPS or on the server itself"
 _INVALID_LINK = (
@@ -152,7 +149,7 @@ class _Account:
         device = password.new_device_token()
         return {"token": new.token, "expires": iso_time(new.expires_at_s), "device": device}
 
-    async def _hash(self, function: Callable[[str], T], password: SecretStr) -> T:
+    async def _hash[T](self, function: Callable[[str], T], password: SecretStr) -> T:
         return await asyncio.wrap_future(self._hasher.submit(function, password.get_secret_value()))
 
 
@@ -224,7 +221,7 @@ def _require_secure(request: Request) -> None:
         raise HTTPException(HTTPStatus.FORBIDDEN, _INSECURE)
 
 
-async def _stored(call: Callable[[], T]) -> T:
+async def _stored[T](call: Callable[[], T]) -> T:
     """Call a method of the password store in a thread.
 
     An OSError becomes a response that omits the path, because the client may be a stranger.

@@ -126,7 +126,7 @@ class BuildahContainer(Container):
         """Return the descendant of `pid` that is process 1 in the container, or None."""
         try:
             status = Path(f"/proc/{pid}/status").read_text()
-        except (FileNotFoundError, ProcessLookupError):  # a short-lived helper of the engine
+        except FileNotFoundError, ProcessLookupError:  # a short-lived helper of the engine
             return None
         if re.search(r"^NSpid:.*\t1$", status, re.MULTILINE):
             return pid

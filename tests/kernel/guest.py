@@ -41,7 +41,7 @@ class Script:
     """A script that runs in the guest."""
 
     text: str
-    answer: "Future[tuple[int, str]]"
+    answer: Future[tuple[int, str]]
 
     def wait(self, *, check=True):
         """Return the exit status and the output."""

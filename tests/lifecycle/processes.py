@@ -10,14 +10,13 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.surroundings.fixed_machine import child_environment
 
 TIMEOUT_S = 180  # only a hang takes this long, even on a busy machine
 
 Json = dict[str, Any]
-T = TypeVar("T")
 
 
 class Violation(Exception):
@@ -33,7 +32,7 @@ def require(condition: object, rule: str, details: object = "") -> None:
         raise Violation(rule, details)
 
 
-async def in_time(awaitable: Awaitable[T], what: str) -> T:
+async def in_time[T](awaitable: Awaitable[T], what: str) -> T:
     try:
         return await asyncio.wait_for(awaitable, TIMEOUT_S)
     except TimeoutError:

@@ -65,7 +65,7 @@ def test_random_input_gives_a_result_or_sense_data(handler, cdb, data_out):
     nexus.luns[0] = lu
     try:
         result = asyncio.run(_finish(handler(lu, Task(nexus, 0, cdb, [data_out]))))
-    except (ScsiError, StatusError):
+    except ScsiError, StatusError:
         assert not lu.attentions.pending
         return
     length = ALLOCATION_LENGTH.get(handler)

@@ -47,7 +47,7 @@ class Work:
     """A nexus's tasks on one disk: one that executes and one whose data is in transfer."""
 
     executing: Task
-    pending: "asyncio.Task[Result]"
+    pending: asyncio.Task[Result]
     transferring: Task
     notified: list[Task] = field(default_factory=list)  # aborts reported to the transport
 

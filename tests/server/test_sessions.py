@@ -289,7 +289,7 @@ async def run_random_sessions(tmp_path, source):
                     await peer.send(pdu)
                     if source.random() < 0.3:
                         await peer.manage(TaskManagement.ABORT_TASK, tag=tag)
-            except (LoginRefused, ConnectionError):
+            except LoginRefused, ConnectionError:
                 return
 
         for _ in range(25):

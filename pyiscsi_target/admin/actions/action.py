@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from pathlib import Path
-from typing import Annotated, ClassVar, Self, TypeVar
+from typing import Annotated, ClassVar, Self
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo
 from pydantic.fields import FieldInfo
@@ -32,8 +32,6 @@ FROM_CLI = {"from_cli": True}
 
 The operating system already limits these arguments.
 """
-
-T = TypeVar("T")
 
 
 # Fields
@@ -274,7 +272,7 @@ def fields_of(action: type[Action]) -> Iterator[tuple[str, FieldInfo]]:
     return ((name, field) for name, field in action.model_fields.items() if name != "action")
 
 
-def annotation_of(field: FieldInfo, mark: type[T]) -> T | None:
+def annotation_of[T](field: FieldInfo, mark: type[T]) -> T | None:
     """Return the field's last annotation of type `mark`, if it has one."""
     for annotation in reversed(field.metadata):
         if isinstance(annotation, mark):

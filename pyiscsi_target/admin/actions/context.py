@@ -70,11 +70,11 @@ class Outcome:
         """
         return [without_override(text) for text in self.harmful]
 
-    def with_result(self, **facts: object) -> "Outcome":
+    def with_result(self, **facts: object) -> Outcome:
         """Return a copy with these facts added to `result`."""
         return replace(self, result={**self.result, **facts})
 
-    def with_grants(self, grants: Sequence[Grant], *, planned: bool = False) -> "Outcome":
+    def with_grants(self, grants: Sequence[Grant], *, planned: bool = False) -> Outcome:
         """Return a copy that also reports the access that the Windows service is given, if any."""
         if not grants:
             return self
@@ -129,11 +129,11 @@ class ActionContext:
         status = current_status(config)
         return status["sessions"] if status else ()
 
-    def naming(self, *keys: AccessKey) -> "ActionContext":
+    def naming(self, *keys: AccessKey) -> ActionContext:
         """Return a copy with these `access_keys`."""
         return replace(self, access_keys=keys)
 
-    def silent_dry_run(self) -> "ActionContext":
+    def silent_dry_run(self) -> ActionContext:
         """Return a copy for a check whose warnings the real run repeats."""
         return replace(self, dry_run=True, inform=lambda level, text: None)
 

@@ -8,9 +8,8 @@ import os
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
+from typing import TypedDict
 from uuid import UUID, uuid5
-
-from typing_extensions import TypedDict
 
 from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of

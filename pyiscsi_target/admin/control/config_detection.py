@@ -77,7 +77,7 @@ def _may_be_config(path: Path) -> bool:
     try:
         text = decode_text(read_content(path))
         keys = tomllib.loads(text).keys()
-    except (OSError, TextFileError, ValueError, RecursionError):
+    except OSError, TextFileError, ValueError, RecursionError:
         return is_toml or (bool(_TABLE_HEADER.search(text)) and is_config(path))
     has_table = any(re.fullmatch(_TABLES, key, re.IGNORECASE) for key in keys)
     return (has_table and is_config(path)) or (is_toml and not keys)

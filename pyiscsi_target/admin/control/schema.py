@@ -4,10 +4,9 @@ The reference manual and the OpenAPI document are generated from these docstring
 only if its name is not self-explanatory.
 """
 
-from typing import Annotated, NotRequired
+from typing import Annotated, NotRequired, TypedDict
 
 from pydantic import ConfigDict, Field, with_config
-from typing_extensions import TypedDict  # pydantic rejects `typing`'s before Python 3.12
 
 from ... import log
 

@@ -21,7 +21,7 @@ class StreamingResponse(dict[str, Any]):
     """
 
     def __init__(
-        self, response: Json, data: AsyncGenerator[Buffer, None], end: Callable[[str], None]
+        self, response: Json, data: AsyncGenerator[Buffer], end: Callable[[str], None]
     ) -> None:
         super().__init__(response)
         self.data = data

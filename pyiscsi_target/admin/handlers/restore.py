@@ -260,7 +260,7 @@ class _OpenRestore(StreamingResponse):
         self._ended = asyncio.Event()
         self._abandon = abandon
 
-    async def _wait(self) -> AsyncGenerator[Buffer, None]:
+    async def _wait(self) -> AsyncGenerator[Buffer]:
         await self._ended.wait()
         yield b""
 
@@ -381,5 +381,5 @@ def _describe(error: Exception) -> str:
     return str(error) if isinstance(error, StorageError) else repr(error)
 
 
-async def _nothing() -> AsyncGenerator[Buffer, None]:
+async def _nothing() -> AsyncGenerator[Buffer]:
     yield b""

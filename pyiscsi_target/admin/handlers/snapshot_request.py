@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ...disks.dependents import Dependents
 from ...disks.in_parallel import for_each
@@ -47,8 +47,6 @@ from ..control.messages import DiskError, on_progress, without_override
 from ..control.requests import ChangeSnapshotRequest, SnapshotRequest, describe_disks
 from ..control.responses import SnapshotResponse, SnapshotSizes
 from .snapshot_reservations import ReservationRestore, recorded_reservations
-
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -106,7 +104,7 @@ class SnapshotDisks(Protocol):
     def why_in_use(self, disks: Collection[str]) -> list[str]:
         """Return the reasons why replacing the disks' content needs `force`."""
 
-    async def read(self, disk: str, call: Callable[[], T]) -> T:
+    async def read[T](self, disk: str, call: Callable[[], T]) -> T:
         """Run `call`, which may block but does not change the disk's data. Raises ExpectedError."""
 
     def paused(

@@ -13,7 +13,6 @@ from functools import partial
 from math import ceil
 from pathlib import Path
 from time import monotonic
-from typing import TypeVar
 
 from ...config.model import Config
 from ...disks.dependents import Dependents
@@ -59,8 +58,6 @@ from ..control.requests import (
 from .live_deletion import LiveDeletion
 from .pause import QUIESCE_S, Pause, is_busy_since
 from .snapshot_request import CHANGES, Children, change_labels, change_snapshots, require_unused
-
-T = TypeVar("T")
 
 # A session counts as silent after this long. Linux pings an idle target every 5 s, and Windows
 # polls a cluster disk every 3 s.
@@ -249,7 +246,7 @@ class _ServedImages:
         verb = "is" if len(disks) == 1 else "are"
         return f"{describe_disks(disks)} {verb} in use by {who}; {advice}{OR_FORCE}"
 
-    async def read(self, disk: str, call: Callable[[], T]) -> T:
+    async def read[T](self, disk: str, call: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(QUIESCE_TIMEOUT_S):  # the file system may hang
                 return await run_in_thread(call)

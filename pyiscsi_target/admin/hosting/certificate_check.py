@@ -30,7 +30,7 @@ def inspect_certificate(server: ServerConfig) -> Finding | None:
         certificate = x509.load_pem_x509_certificates(file.read_bytes())[0]
     except ExpectedError as error:
         return Finding(str(error))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Finding(f"{file}: changed while it was being read")
     start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     now = datetime.now(UTC)

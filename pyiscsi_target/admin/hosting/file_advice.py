@@ -48,7 +48,7 @@ def folder_warnings(folders: Iterable[Folder], base_dir: Path) -> Iterator[Messa
         try:
             if stat.S_ISDIR(folder.stat().st_mode):
                 continue
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except OSError as error:
             yield ("server", key), f"{folder}: {reason(error)}"

@@ -36,7 +36,7 @@ def lost_registrations(config: Config) -> list[Finding]:
             by_disk = {disk: stored.load(disk) for disk in config.disks}
     except StateError:
         return []
-    portals = [*map(Portal, config.server.portals, tags)]
+    portals = [*map(Portal, config.server.portals, tags, strict=False)]
     return Registrations(by_disk, target_ports).findings(Layout(config, portals, ports))
 
 

@@ -85,7 +85,7 @@ def _read_token(path: Path) -> str | None:
     """Return the stored token, or None if it is missing or was truncated by a crash."""
     try:
         token = read_text(path, _TOKEN_MAX).strip()
-    except (FileNotFoundError, TextFileError):
+    except FileNotFoundError, TextFileError:
         return None
     return token if re.fullmatch(r"[\w-]{20,}", token, re.ASCII) else None
 
@@ -143,7 +143,7 @@ class Https:
             return None
         return cls(server.web_certificate, server.web_private_key)
 
-    def certificate(self, state_dir: Path) -> "Certificate":
+    def certificate(self, state_dir: Path) -> Certificate:
         from .web_secrets.certificate import Certificate  # `cryptography` is slow to import
 
         directory = secrets_directory(state_dir)
@@ -196,7 +196,7 @@ class WebProcess:
                 self._close()
                 raise
 
-    def _prepare_https(self, https: Https, state_dir: Path, host: str) -> "Loaded":
+    def _prepare_https(self, https: Https, state_dir: Path, host: str) -> Loaded:
         """Pass the HTTPS settings to the web process, and return the loaded certificate.
 
         The server loads the certificate too, so that it can report its errors and fingerprint.

@@ -3,9 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
-
-from typing_extensions import TypedDict
+from typing import Literal, TypedDict
 
 from ...backup.catalog import Catalog, Order, lost_identities, unconfirmed_disks
 from ...backup.chains import Chains

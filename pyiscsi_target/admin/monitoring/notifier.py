@@ -81,7 +81,7 @@ class _Queue:
         self.takeovers[old, new][what] = None
         self.takeovers = {ends: taken for ends, taken in self.takeovers.items() if taken}
 
-    def before(self, newer: "_Queue") -> "_Queue":
+    def before(self, newer: _Queue) -> _Queue:
         """Return a copy without the alerts whose current state `newer` reports."""
         keys = {alert.key for alert in (*newer.begun, *newer.ended)}
         return replace(self, begun=_except(self.begun, keys), ended=_except(self.ended, keys))

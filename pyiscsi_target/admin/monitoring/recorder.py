@@ -11,7 +11,7 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 from ...disks.host_record import machine_boot_id
 from ...log import iso_time, log_event, never_raises
@@ -40,7 +40,6 @@ RETRY_S = 60.0  # after a failed save
 WAIT_S = 5.0  # how long a stop waits for the history to be saved
 FAILOVERS_MAX = 200
 
-T = TypeVar("T")
 _Failovers = dict[tuple[str, Step], Failover]  # by disk and takeover, oldest first
 
 _log = logging.getLogger(__name__)
@@ -199,7 +198,7 @@ class History:
         self._boot_id = ""
         self._files: list[_File] = []
 
-    async def _read(self, name: str, parse: Callable[[list[Any]], T]) -> T:
+    async def _read[T](self, name: str, parse: Callable[[list[Any]], T]) -> T:
         path = self._directory / name
         try:
             return await run_in_thread(lambda: parse(read_records(path)))

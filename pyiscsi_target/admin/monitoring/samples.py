@@ -133,7 +133,7 @@ class _Sample:
 
     time_s: float
     disks: tuple[str, ...]
-    values: "array[float]"
+    values: array[float]
 
     def of(self, index: int) -> list[float | None]:
         start = index * _FIELDS

@@ -81,7 +81,7 @@ class QueuedTrace:
         self._has_ended = True
         self._changed.set()
 
-    async def batches(self) -> AsyncGenerator[bytes, None]:
+    async def batches(self) -> AsyncGenerator[bytes]:
         """Yield the encoded records."""
         queue = self._queue
         while queue or not self._has_ended:
@@ -135,7 +135,7 @@ class Traces:
 
         return Subscription({}, self._stream(trace), end)
 
-    async def _stream(self, trace: QueuedTrace) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, trace: QueuedTrace) -> AsyncGenerator[bytes]:
         self._running += 1
         self._monitor.add_trace(trace)
         try:

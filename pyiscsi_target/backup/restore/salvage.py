@@ -88,7 +88,7 @@ class Content:
         """The offset and digest of the first chunk that no image in the chain has, if any."""
         return (self._lost[0][0], _digest_at(self.image, self._lost[0][0])) if self._lost else None
 
-    async def pieces(self, progress: Progress) -> AsyncGenerator[Piece, None]:
+    async def pieces(self, progress: Progress) -> AsyncGenerator[Piece]:
         """Yield the blocks that may have data. Raises StorageError (BUSY).
 
         Chunks that cannot be salvaged are yielded as they are, or as zeroes if they are missing.
@@ -102,7 +102,7 @@ class Content:
                 reading.advance(piece.offset_bytes, piece.length_bytes if has_data else 0)
         reading.finish()
 
-    async def _repaired_pieces(self) -> AsyncGenerator[Piece, None]:
+    async def _repaired_pieces(self) -> AsyncGenerator[Piece]:
         image, check, end_bytes = self.image, self.check, 0
         with ExitStack() as stack:
             salvage = _Salvage(image, stack) if image.entry.format == "vhdx" else None
@@ -207,7 +207,7 @@ class _Salvage:
         return Records(read_records(self._image.path, self._image.entry.size_bytes))
 
     @cached_property
-    def _files(self) -> list["_VhdxFile"]:
+    def _files(self) -> list[_VhdxFile]:
         entry, files = self._image.entry, []
         geometry = Geometry(entry.size_bytes, BLOCK_BYTES, entry.block_size or 512, has_parent=True)
         for path in _chain_of(self._image):

@@ -72,7 +72,7 @@ class SavedConfig:
     identities: Mapping[str, dict[str, str]]  # by disk, if they are known
 
     @classmethod
-    def of(cls, backup: Backup) -> "SavedConfig":
+    def of(cls, backup: Backup) -> SavedConfig:
         """Read the config of a backup. Blocking. Raises ExpectedError."""
         file, left_out = backup.path / CONFIG, dict[KeyPath, object]()
         try:
@@ -102,7 +102,7 @@ class SavedConfig:
         except ConfigError as error:
             problems = "; ".join(f"{problem.key}: {problem.message}" for problem in error.problems)
             raise ExpectedError(f"{file}: {problems}") from error
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             raise ExpectedError(f"{file}: is not a valid config") from None
         for name in backup.images.keys() - config.disks.keys():
             raise ExpectedError(f'{file}: has no disk "{name}"')

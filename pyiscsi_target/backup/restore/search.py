@@ -53,7 +53,7 @@ def _search_root(root: Path, roots: Collection[Path], result: Search) -> None:
                         result.cut_short.append(root)
                         return
                     _visit(entry, roots, pending, result)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError:
             result.skipped.append(directory)

@@ -51,7 +51,7 @@ class FormerImage:
     @classmethod
     def of(
         cls, backup: Backup, disk: str, copy: Image | None, survived: IdentityRecord | None = None
-    ) -> "FormerImage":
+    ) -> FormerImage:
         """Combine what the newest `backup`, the `copy` and a surviving state know about a disk.
 
         `survived` is the disk's record in the surviving state. Where the sources disagree, that
@@ -193,7 +193,7 @@ class SurvivingState:
         """Return the file marks of the images that are known to belong to none of these `seeds`."""
         # A state that knows none of the seeds was created after the original state was lost. Its
         # disks may be the lost ones under new seeds, so trust only `_names_by_mark`.
-        if self._names_by_seed.keys().isdisjoint(seeds):
+        if not any(seed in self._names_by_seed for seed in seeds):
             return _strong_marks(self._names_by_mark)
         others = (record for record in self.records.values() if record.seed not in seeds)
         return _strong_marks(record.last_image.file for record in others)

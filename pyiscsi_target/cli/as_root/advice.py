@@ -144,7 +144,7 @@ def _require_access(path: Path, obstacle: str | None) -> None:
         os.stat(path)
     except PermissionError as error:
         raise _denied(obstacle or f"{path}: {os_errors.reason(error)}") from None
-    except (OSError, ValueError):  # the command may be about to create the path
+    except OSError, ValueError:  # the command may be about to create the path
         return
     if obstacle is not None and not os.access(path, os.R_OK):
         raise _denied(obstacle)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import click
 from click.core import ParameterSource
@@ -60,7 +60,6 @@ from .results import add_result, json_result, wants_json
 EXIT_REFUSED = 1
 
 Decorator = Callable[[Any], Any]
-T = TypeVar("T", bound=Action)
 
 # Tab completion, by the name of a field, or by a command and the name of its field.
 _COMPLETERS: Mapping[str, completion.Completer | None] = {
@@ -259,7 +258,7 @@ def _type(field: FieldInfo) -> Any:
     return click.INT if kind is int else None
 
 
-def make(action: type[T], given: Mapping[str, Any]) -> T:
+def make[T: Action](action: type[T], given: Mapping[str, Any]) -> T:
     """Create an action from a command's parameters. Raises UsageError."""
     values = {name: value for name, value in given.items() if value is not None}
     spellings, prompts = {}, {}

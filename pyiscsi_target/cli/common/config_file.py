@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 DEFAULT_CONFIG = Path("config.toml")
 CONFIG_VARIABLE = "PYISCSI_TARGET_CONFIG"
 _FROM_OPTION = f"{__name__}.option"  # the key of --config's value in `Context.meta`
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 # The search
@@ -219,7 +217,7 @@ def _has_snapshots(file: str) -> bool:
 
     try:
         suffixes = {snapshot.path.suffix for snapshot in list_snapshots(Path(file))}
-    except (StorageError, ValueError):  # ValueError: "." has no file name
+    except StorageError, ValueError:  # ValueError: "." has no file name
         return False
     # The snapshot "monday" of data.vhdx looks like a snapshot "monday.vhdx" of the file "data".
     return any(suffix not in IMAGE_SUFFIXES and not is_file(file + suffix) for suffix in suffixes)
@@ -368,7 +366,7 @@ class _ConfigArgument(click.Argument):
         needs_config = self.needs_config and not ctx.resilient_parsing
         return needs_config and not _candidates() and _is_complete(ctx, with_config)
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the next argument instead, if it has a match, because CONFIG is optional."""
         for param in ctx.command.params:
             if isinstance(param, click.Argument) and param is not self:
@@ -448,7 +446,9 @@ def given_config(context: click.Context, argument: Path | None) -> Path | None:
     return option or argument
 
 
-def config_option(help_text: str = "The same as CONFIG.") -> Callable[[_Command], _Command]:
+def config_option[C: Callable[..., Any]](
+    help_text: str = "The same as CONFIG.",
+) -> Callable[[C], C]:
     """Return the --config option, whose value `given_config` returns."""
     return click.option(
         "--config",
@@ -461,9 +461,9 @@ def config_option(help_text: str = "The same as CONFIG.") -> Callable[[_Command]
     )
 
 
-def _config_parameters(
+def _config_parameters[C: Callable[..., Any]](
     cls: type[_ConfigArgument], *, required: bool
-) -> Callable[[_Command], _Command]:
+) -> Callable[[C], C]:
     def resolve(context: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
         config = given_config(context, value)
         if config is None and required and not context.resilient_parsing:

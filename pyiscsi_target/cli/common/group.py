@@ -190,7 +190,7 @@ class Group(click.Group):
             with formatter.section(heading):
                 formatter.write_dl(rows)
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
         if not self.sections or incomplete.startswith("-"):

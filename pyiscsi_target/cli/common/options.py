@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import click
 from click.shell_completion import CompletionItem
@@ -21,8 +21,6 @@ from . import completion
 from .output import echo
 
 KINDS = {kind.value: kind for kind in ImageKind}
-T = TypeVar("T")
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class ImagePath(click.Path):
@@ -39,7 +37,7 @@ class ImagePath(click.Path):
 
 
 # `click.ParamType[T]` would need click 8.4.
-class Parsed(click.ParamType, Generic[T]):  # type: ignore[type-arg]
+class Parsed[T](click.ParamType):  # type: ignore[type-arg]
     """A parameter that `parse` converts, or rejects with ValueError.
 
     `warn` returns a warning for a value that is valid but probably not what the user meant.
@@ -148,7 +146,7 @@ def _all_initiators(
     return tuple(name for text in texts for name in initiators_in(text, param, context))
 
 
-def allow_option(default: str) -> Callable[[_Command], _Command]:
+def allow_option[C: Callable[..., Any]](default: str) -> Callable[[C], C]:
     """Return the --allow option. `default` describes who may connect without it."""
     return click.option(
         "--allow",

@@ -54,7 +54,7 @@ def _in_ascii(error: UnicodeError) -> tuple[str, int]:
 class _Pipe(io.FileIO):
     """Raises BrokenPipeError when the reader has closed the pipe. Windows reports EINVAL."""
 
-    def write(self, data: "ReadableBuffer", /) -> int:
+    def write(self, data: ReadableBuffer, /) -> int:
         try:
             return super().write(data)
         except OSError as error:
@@ -168,7 +168,7 @@ def local_time(time: str, form: str = "%Y-%m-%d %H:%M:%S %Z") -> str:
     return local_datetime(datetime.fromisoformat(time).timestamp()).strftime(form)
 
 
-def plain(line: str) -> "Text":
+def plain(line: str) -> Text:
     """Wrap text so that rich does not interpret markup such as `[red]` and `:a:`."""
     from rich.text import Text
 
@@ -178,7 +178,7 @@ def plain(line: str) -> "Text":
 def print_table(
     titles: Sequence[str],
     rows: Sequence[Sequence[str | Sequence[str]]],
-    console: "Console | None" = None,
+    console: Console | None = None,
     *,
     borders: bool = True,
 ) -> None:
@@ -211,7 +211,7 @@ def print_table(
 
 
 def _print_records(
-    titles: Sequence[str], rows: Sequence[Sequence[str | Sequence[str]]], console: "Console"
+    titles: Sequence[str], rows: Sequence[Sequence[str | Sequence[str]]], console: Console
 ) -> None:
     """Print each row as `title  value` lines, with a blank line between rows."""
     from rich.text import Text

@@ -63,7 +63,7 @@ class Cleaner:
             return self._redacted(tomllib.loads(text), ())
         except OSError as error:
             raise config_error(self._config, (), f"cannot be read: {reason(error)}") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return ["# Omitted: invalid TOML cannot be redacted safely. See check.txt."]
 
     def add_tokens(self, state_dir: Path) -> None:

@@ -143,7 +143,7 @@ def _entries(target: TargetConfig, table: _Table) -> list[_Entry]:
             continue
         rules = TargetConfig.model_validate({"initiators": (written,)}).initiators
         tables += ({"name" if rule.name else "address": str(rule)} for rule in rules)
-    return [*map(_Entry, target.initiators, tables)]
+    return [*map(_Entry, target.initiators, tables, strict=False)]
 
 
 def _with_named_entries(

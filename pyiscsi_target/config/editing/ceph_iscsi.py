@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from ...util.os_errors import reason
 from ...util.regular_file import open_regular
@@ -30,7 +30,6 @@ TCMU_RUNNER = "user:rbd"
 _PASSWORD_MAX = 64
 
 Key = tuple[str, ...]
-T = TypeVar("T")
 # Takes a user name and a description of its use. Returns the CHAP secret, or None.
 AskPassword = Callable[[str, str], str | None]
 
@@ -106,7 +105,7 @@ class Gateways:
     targets: tuple[Target, ...]
     discovery: Logins
 
-    def with_passwords(self, ask: AskPassword) -> "Gateways":
+    def with_passwords(self, ask: AskPassword) -> Gateways:
         """Return a copy with encrypted secrets replaced by those that `ask` provides."""
 
         def known(login: Login | None, owner: str) -> Login | None:
@@ -179,7 +178,7 @@ class _Table:
     def wrong(self, key: str, message: str) -> ConfigError:
         return config_error(self.source, (*self._key, key), message)
 
-    def get(self, key: str, kind: type[T], default: T | None = None) -> T:
+    def get[T](self, key: str, kind: type[T], default: T | None = None) -> T:
         """Return a value. Raises ConfigError if its type is wrong, or it is required and absent."""
         value = self.content.get(key, default)
         if isinstance(value, kind) and not (kind is int and isinstance(value, bool)):
@@ -187,11 +186,11 @@ class _Table:
         problem = "is missing" if value is None else f"is not of type {kind.__name__}"
         raise self.wrong(key, f"{problem}; the file is damaged or not a ceph-iscsi configuration")
 
-    def table(self, key: str) -> "_Table":
+    def table(self, key: str) -> _Table:
         """Return a nested table, which is empty if the key is missing."""
         return _Table(self.content.get(key, {}), (*self._key, key), self.source)
 
-    def tables(self) -> Iterator[tuple[str, "_Table"]]:
+    def tables(self) -> Iterator[tuple[str, _Table]]:
         """Yield the nested tables, skipping the timestamps that some versions store among them."""
         for key, value in self.content.items():
             if not isinstance(value, str | int | list):

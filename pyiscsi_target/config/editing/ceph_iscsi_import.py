@@ -152,13 +152,13 @@ def _disk(name: str, image: Image, notes: list[str]) -> str:
     return f"[disks.{tomlkit.key(name).as_string()}]\n{lines}\n"
 
 
-def _discovery(logins: Logins, secrets: "_SecretFiles") -> Iterator[str]:
+def _discovery(logins: Logins, secrets: _SecretFiles) -> Iterator[str]:
     if chap := ", ".join(secrets.chap(logins, "discovery")):
         yield f"\n# CHAP for discovery\ndiscovery = {{ {chap} }}"
 
 
 def _target(
-    target: Target, names: Mapping[Image, str], secrets: "_SecretFiles", notes: list[str]
+    target: Target, names: Mapping[Image, str], secrets: _SecretFiles, notes: list[str]
 ) -> str:
     if target.controls:
         controls = ", ".join(f"{key} = {value}" for key, value in target.controls.items())

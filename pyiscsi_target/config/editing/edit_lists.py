@@ -40,7 +40,7 @@ def _editing_list(
         yield table.get(key, []), intended
         repair_separators(table.get(key))
         is_written = read() == intended
-    except (tomllib.TOMLDecodeError, ParseError):
+    except tomllib.TOMLDecodeError, ParseError:
         is_written = False
     if not is_written:
         message = (

@@ -104,7 +104,9 @@ def move_up(table: Any, key: str, index: int, new_index: int) -> None:
 
 def _is_one_per_line(array: Any, lines: list[str]) -> bool:
     starts = (text.splitlines()[-1].lstrip() for text in lines)
-    return all(map(str.startswith, starts, (element.as_string() for element in array)))
+    return all(
+        map(str.startswith, starts, (element.as_string() for element in array), strict=False)
+    )
 
 
 def remove_table(tables: Any, name: str) -> None:

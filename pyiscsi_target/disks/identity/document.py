@@ -157,7 +157,7 @@ class IdentityRecord(_Stored):
         """The initiators that keep the write cache off. See `scsi.write_cache`."""
         return frozenset(filter(None, self.write_cache_off.split(",")))
 
-    def with_cache_off_by(self, initiators: Collection[str]) -> "IdentityRecord":
+    def with_cache_off_by(self, initiators: Collection[str]) -> IdentityRecord:
         """Return a copy with these initiators as its `cache_off_by`."""
         if not initiators:
             return self.without("write_cache_off")

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 from ...config.model import DiskConfig
 from ...log import log_event
@@ -27,7 +27,6 @@ _PARENT_KEYS = {"parents", "directory"}
 _UNSAVED_SIZE = "if the disk has shrunk, it will be rejected as truncated at the next start"
 _UNSAVED_PARENTS = "until the disk is opened again, its parents are safe only while it is available"
 
-_T = TypeVar("_T")
 
 _log = logging.getLogger(__name__)
 
@@ -157,7 +156,7 @@ class DiskRecords:
         """An index of the snapshots of images, cached during `together`."""
         return self._neighbors or Neighbors()
 
-    def shared(self, lookup: _T) -> _T:
+    def shared[T](self, lookup: T) -> T:
         """Return `lookup`, or during `together` the first one of its type, which has a cache."""
         with self._lock:
             if self._is_together:

@@ -162,7 +162,7 @@ class TargetConnection:
         self._writer.is_traced = self._writer.observer.is_tracing
         self._readers = _TRACED_READERS if self._writer.is_traced else self._untraced_readers()
 
-    def _untraced_readers(self) -> Mapping[int, "_Reader"]:
+    def _untraced_readers(self) -> Mapping[int, _Reader]:
         assert self.login_result is not None
         return _DISCOVERY_READERS if self.login_result.discovery else _NORMAL_READERS
 

@@ -137,7 +137,7 @@ async def zero(
 
 async def _in_pieces(
     task: Task,
-    sides: list["_Side"],
+    sides: list[_Side],
     length_bytes: int,
     piece: Callable[[int], Awaitable[int]],
     deadline_s: float,
@@ -181,8 +181,8 @@ async def _in_pieces(
 
 
 async def _copy_piece(
-    reader: "_Side",
-    writer: "_Side",
+    reader: _Side,
+    writer: _Side,
     offset: int,
     length: int,
     before_read: Callable[[], None],

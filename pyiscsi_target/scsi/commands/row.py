@@ -123,7 +123,7 @@ class CommandRow:
         lba, count = decode_extent(cdb)
         return lba, lba + count
 
-    def without(self, bits: int) -> "CommandRow":
+    def without(self, bits: int) -> CommandRow:
         """Return the same command with these bits of byte 1 reserved."""
         if not bits:
             return self

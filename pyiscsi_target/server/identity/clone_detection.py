@@ -42,7 +42,7 @@ class _Place(BaseModel):
 
     state_dir: str
     machine: list[str]
-    other: "_Place | None" = None
+    other: _Place | None = None
 
 
 def this_machine() -> Collection[str]:
@@ -75,7 +75,7 @@ def _marks() -> Iterator[str]:
 def _read(path: Path) -> str:
     try:
         return path.read_text("ascii").strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 
@@ -196,5 +196,5 @@ def _seeds_in(other: Path, own: Path) -> set[Any]:
         if os.path.samefile(other, own):
             return set()
         return set(seeds_of(StateReader(other)).values())
-    except (OSError, StateError):
+    except OSError, StateError:
         return set()

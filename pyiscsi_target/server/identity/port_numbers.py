@@ -8,15 +8,13 @@ or extended (SPC-5 clause 4.2.2).
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ...config.model import Config
 from ...config.values import Endpoint, parse_endpoint
 from ...state.store import StateError, StateStore
 
 _PORTALS, PORTS = "portals", "target-ports"
-
-K = TypeVar("K")
 
 
 class TargetPort(NamedTuple):
@@ -80,7 +78,7 @@ def plan_ports(
     return renumber([(target, portal) for target in targets for portal in portals], current)
 
 
-def renumber(keys: Sequence[K], current: Mapping[K, int]) -> dict[K, int]:
+def renumber[K](keys: Sequence[K], current: Mapping[K, int]) -> dict[K, int]:
     """Number the keys from 1, giving each new key the lowest free number.
 
     If one portal replaces another, registrations made through the old one therefore stay valid.

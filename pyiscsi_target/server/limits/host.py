@@ -14,7 +14,7 @@ def available_bytes() -> int:
     """Return the physical memory, or the lowest memory limit of this process's control groups."""
     try:
         host_bytes = _physical_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         host_bytes = _UNKNOWN_BYTES
     limits = (
         _numbers(group / ("memory.limit_in_bytes" if is_v1 else "memory.max"))
@@ -67,6 +67,6 @@ def _numbers(file: Path) -> list[int]:
     """Return the numbers in a file, or none if it is missing or means no limit ("max" or -1)."""
     try:
         numbers = [int(word) for word in file.read_text().split()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return numbers if min(numbers, default=-1) >= 0 else []

@@ -96,12 +96,12 @@ class MemoryBudget:
         """Return whether a connection may exceed the budget with data for this disk."""
         return len(self.exceeding) < EXCEEDING_MAX and disk not in self.exceeding.values()
 
-    def end_excess(self, share: "Share") -> None:
+    def end_excess(self, share: Share) -> None:
         """Record that a share has freed its excess memory, which `free_length` does not track."""
         del self.exceeding[share]
         self._excess_has_ended = True
 
-    def is_next(self, share: "Share", disk: object) -> bool:
+    def is_next(self, share: Share, disk: object) -> bool:
         """Return whether it is this share's turn.
 
         That is so unless an earlier share waits for the same disk, or is allowed to exceed the

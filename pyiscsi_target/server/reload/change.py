@@ -55,7 +55,7 @@ class Subject(NamedTuple):
 
     kind: str
     name: str
-    parent: "Subject | None" = None
+    parent: Subject | None = None
 
     def describe(self, quote: str = "") -> str:
         text = f"{self.kind} {quote}{self.name}{quote}"
@@ -80,11 +80,11 @@ class Difference:
     after: str | None = None
     removed: tuple[Entry, ...] = ()
     added: tuple[Entry, ...] = ()
-    inner: tuple["Difference", ...] = ()
+    inner: tuple[Difference, ...] = ()
     """The differences inside a table."""
     label: str | None = field(default=None, compare=False)
     """What a sentence calls the setting, instead of its key."""
-    worded: tuple["Difference", ...] = field(default=(), compare=False)
+    worded: tuple[Difference, ...] = field(default=(), compare=False)
     """This difference with the web UI's labels and units, for descriptions in full sentences."""
 
     def __str__(self) -> str:

@@ -10,7 +10,6 @@ Neither may displace the one failure that explains a bug, so there are two rules
 
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from ...scsi.commands.names import variant_of
 from .records import CommandRecord, PduRecord
@@ -19,11 +18,9 @@ COMMAND_ROWS_MAX = 256
 REJECT_ROWS_MAX = 64
 _DESCRIPTOR_FORMAT = 0x72  # the response code of sense data in descriptor format
 
-R = TypeVar("R", CommandRecord, PduRecord)
-
 
 @dataclass(slots=True)
-class Row(Generic[R]):
+class Row[R: (CommandRecord, PduRecord)]:
     """A failure and its repeats."""
 
     last: R
@@ -31,7 +28,7 @@ class Row(Generic[R]):
     count: int = 1
 
 
-class FailureTable(Generic[R]):
+class FailureTable[R: (CommandRecord, PduRecord)]:
     """A table of at most `rows_max` failures. When it is full, its largest group loses a row."""
 
     def __init__(self, rows_max: int) -> None:

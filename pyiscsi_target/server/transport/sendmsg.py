@@ -47,7 +47,7 @@ def send_all_now(send: Send, buffers: list[Buffer]) -> bool:
         window = buffers if len(buffers) <= IOV_MAX else buffers[:IOV_MAX]
         try:
             sent = send(window)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         if sent == sum(map(len, window)):
             if window is buffers:

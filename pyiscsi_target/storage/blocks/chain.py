@@ -78,7 +78,7 @@ class Chain:
         """The number of files in the chain so far."""
         return len(self._seen)
 
-    def to_parent(self, paths: ParentPaths) -> "Chain":
+    def to_parent(self, paths: ParentPaths) -> Chain:
         """Return the chain extended by the parent that `paths` specifies.
 
         The parent is the first of these that exists and is allowed:
@@ -134,7 +134,7 @@ class Chain:
         )
         return ForbiddenParent(message, self.path, parent)
 
-    def _descend(self, parent: Path) -> "Chain":
+    def _descend(self, parent: Path) -> Chain:
         if _identity(parent) in self._seen:
             message = f"its parent {parent} is also one of its children"
             raise StorageError(StorageFault.INVALID, message, subject=self.path)
@@ -201,7 +201,7 @@ def _first_denial(candidates: Sequence[Path]) -> str | None:
             os.readlink(candidate)
         except PermissionError as error:
             return f"{candidate}: {reason(error)}"
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return None
 

@@ -67,7 +67,7 @@ def remove_image(name: ImageName, login: Login) -> None:
         pool.remove_image(name.image)
 
 
-def open_unused(name: ImageName, login: Login, *, read_only: bool) -> "Image":
+def open_unused(name: ImageName, login: Login, *, read_only: bool) -> Image:
     """Open an image. Raises StorageError: BUSY if another client could write to it."""
     image = Image(name, login, read_only=read_only)
     try:

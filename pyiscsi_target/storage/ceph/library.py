@@ -82,7 +82,7 @@ class Cluster:
         finally:
             self._rados.rados_buffer_free(found)
 
-    def pool(self, name: str, namespace: str = "") -> "Pool":
+    def pool(self, name: str, namespace: str = "") -> Pool:
         """Open a pool or namespace. Raises StorageError."""
         handle = c_void_p()
         opened = self._rados.rados_ioctx_create(self._handle, name.encode(), byref(handle))
@@ -185,7 +185,7 @@ class SharedCluster:
     cluster: Cluster
     on_lost: Callable[[str], None] = staticmethod(lambda reason: None)
 
-    _clients: ClassVar[dict[tuple[Path | None, str], "SharedCluster"]] = {}
+    _clients: ClassVar[dict[tuple[Path | None, str], SharedCluster]] = {}
     _lock: ClassVar[Lock] = Lock()  # never held across a blocking call
 
     def __init__(self, key: tuple[Path | None, str]) -> None:
@@ -196,7 +196,7 @@ class SharedCluster:
         self._error: StorageError | None = None
 
     @classmethod
-    def open(cls, conf: Path | None, user: str) -> "SharedCluster":
+    def open(cls, conf: Path | None, user: str) -> SharedCluster:
         """Return the existing client, or connect. Raises StorageError.
 
         Concurrent callers share the outcome, so that they do not each wait in turn for an

@@ -130,7 +130,7 @@ class SharedObject:
 
     def watch(
         self, answer: Callable[[bytes], bytes | None], on_error: Callable[[StorageError], None]
-    ) -> "Watch":
+    ) -> Watch:
         """Respond to notifications from now on, creating the object if it is missing.
 
         `answer` returns the response, or None to send none. `on_error` is called when the watch

@@ -40,16 +40,16 @@ class Device:
             return ""
 
     @property
-    def disk(self) -> "Device":
+    def disk(self) -> Device:
         """The disk that contains this partition, or the device itself if it is not a partition."""
         return Device(self.folder.parent) if self.read("partition") else self
 
     @property
-    def partitions(self) -> Iterator["Device"]:
+    def partitions(self) -> Iterator[Device]:
         return (Device(attribute.parent) for attribute in sorted(self.folder.glob("*/partition")))
 
     @property
-    def holders(self) -> Iterator["Device"]:
+    def holders(self) -> Iterator[Device]:
         """The devices stacked on top of this one, such as logical volumes and RAID arrays."""
         return (Device(link.resolve()) for link in sorted(self.folder.glob("holders/*")))
 

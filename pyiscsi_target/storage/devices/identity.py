@@ -52,7 +52,7 @@ class DeviceIdentity:
             return "a device without a serial number"
         return f"{self.primary} (serial number {self.serials[0]})" if self.serials else self.primary
 
-    def matches(self, other: "DeviceIdentity") -> bool:
+    def matches(self, other: DeviceIdentity) -> bool:
         """Return whether both identify the same device.
 
         The primary IDs must be equal. If both identities have `serials`, the first serial of either

@@ -191,7 +191,7 @@ def next_hole(fd: int, position: int) -> int:
     """Return the offset of the first hole at or after `position`, or `position` if unknown."""
     try:
         return os.lseek(fd, position, os.SEEK_HOLE)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return position
 
 
@@ -411,7 +411,7 @@ def _device_number(fd: int, request: int, *, default: int) -> int:
     answer = array("i", [0])
     try:
         fcntl.ioctl(fd, request, answer)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return default
     return answer[0] or default
 
@@ -436,7 +436,7 @@ def discard_granularity_bytes(fd: int) -> int:
 def _queue_limit(disk: Path, name: str) -> int:
     try:
         return int((disk / "queue" / name).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -31,7 +31,6 @@ from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from ...util import files
 from ...util.durability import sync_directory, sync_file
@@ -64,8 +63,6 @@ from .snapshots import (
     mapped_errors,
     supports_differencing,
 )
-
-T = TypeVar("T")
 
 _SPACE_ADVICE = (
     "the space is returned afterwards, so free some and try again; to remove the whole disk, detach"
@@ -193,7 +190,7 @@ class Deletion:
             raise
 
 
-async def in_thread(step: Callable[[], T]) -> T:
+async def in_thread[T](step: Callable[[], T]) -> T:
     """Run a blocking step to its end, so that the cleanup after a Ctrl-C does not overlap it."""
     return await uninterrupted(run_in_thread(step))
 

@@ -112,7 +112,7 @@ class Label(NamedTuple):
         length = self._record.get("raw_bytes")
         return length if isinstance(length, int) else 0
 
-    def with_raw_bytes(self, length: int) -> "Label":
+    def with_raw_bytes(self, length: int) -> Label:
         return self._replace(reservations={**self._record, "raw_bytes": length})
 
     @property

@@ -207,7 +207,7 @@ class Footer(_Structure):
         has_map = self.creator_application == XEN_CREATOR and self.creator_version > 1
         return replace(self, creator_version=0) if has_map else self
 
-    def identified_as(self, other: "Footer") -> Self:
+    def identified_as(self, other: Footer) -> Self:
         """Return the footer with `other`'s identity, so that its children accept this disk."""
         return replace(self, unique_id=other.unique_id, time_stamp=other.time_stamp)
 

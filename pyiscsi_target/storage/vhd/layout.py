@@ -5,8 +5,6 @@ followed by the header, block allocation table (BAT), parent locators and blocks
 overlap is rejected, and errors identify the structure and its offset in the file.
 """
 
-from __future__ import annotations  # `array` takes no parameters before Python 3.12
-
 import heapq
 import sys
 from array import array
@@ -14,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import TypeVar
 
 from ...util.rounding import div_round_up, round_up
 from ..base import StorageError, StorageFault
@@ -49,8 +46,6 @@ FREE_OFFSETS_MAX = 64 << 10  # limits the free offsets that are tracked for a fr
 # stores private data between the structures and the first block.
 PLAIN_CREATORS = frozenset({CREATOR_APPLICATION, b"qemu", b"qem2", b"vpc "})
 SORT_BLOCKS = 512 << 10  # entries per sorted run, which bounds the memory for Python integers
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +333,7 @@ class _Reader:
 
     # Errors
 
-    def _parsed(self, what: str, offset: int, parse: Callable[[bytes], T], length: int) -> T:
+    def _parsed[T](self, what: str, offset: int, parse: Callable[[bytes], T], length: int) -> T:
         """Read and parse a structure. Raises DamagedError, or StorageError if it is unsupported."""
         try:
             return parse(self._read(offset, length))

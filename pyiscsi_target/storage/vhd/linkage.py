@@ -75,6 +75,6 @@ def _time_stamp_matches(stamp: int, footer: Footer, name: str) -> bool:
         return stamp == footer.time_stamp
     try:
         modified = stamp_of(os.stat(name).st_mtime)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return abs(modified - stamp) <= CLOCK_SLACK_S

@@ -5,8 +5,6 @@ QEMU's are. Bitmaps written by other tools are respected: a sector whose bit is 
 zeroes. Parents and write ordering are left to `allocation`.
 """
 
-from __future__ import annotations  # `array` takes no parameters before Python 3.12
-
 import asyncio
 import struct
 from array import array

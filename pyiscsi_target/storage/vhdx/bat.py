@@ -166,7 +166,7 @@ class Bat:
             raise self.damaged(index, message)
 
     def scan(
-        self, entries: "array[int]", first: int, space: SpaceMap
+        self, entries: array[int], first: int, space: SpaceMap
     ) -> Iterator[tuple[int, bool, int]]:
         """Yield (block or chunk, is a chunk, value) for each nonzero entry, in order.
 
@@ -199,7 +199,7 @@ class Bat:
             message = f"bytes {offset} to {offset + length} overlap something else"
             raise self.damaged(index, message)
 
-    def sector(self, number: int, table: BlockTable, bitmaps: "array[int]") -> bytearray:
+    def sector(self, number: int, table: BlockTable, bitmaps: array[int]) -> bytearray:
         """Build a log sector of the BAT from the entries in memory."""
         entries = array("Q", bytes(LOG_SECTOR_BYTES))
         first = number * ENTRIES_PER_SECTOR
@@ -231,7 +231,7 @@ def offset_and_state(value: int) -> tuple[int, int]:
     return entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK), entry & BAT_STATE_MASK
 
 
-def parse_entries(data: bytes | bytearray) -> "array[int]":
+def parse_entries(data: bytes | bytearray) -> array[int]:
     """Decode a part of the BAT into its entries."""
     entries = array("Q", bytes(data))
     if sys.byteorder == "big":

@@ -27,7 +27,7 @@ class SectorBitmaps:
     its previous content until the log is applied.
     """
 
-    def __init__(self, file: ImageFile, geometry: Geometry, offsets: "array[int]") -> None:
+    def __init__(self, file: ImageFile, geometry: Geometry, offsets: array[int]) -> None:
         self.offsets = offsets
         self._file = file
         self._ratio = geometry.chunk_ratio

@@ -224,7 +224,7 @@ def _replay_in_file(file: ImageFile, log: Log, sequence: ActiveSequence) -> None
     file.flush_blocking()
 
 
-def _replay_in_memory(file: ImageFile, log: Log, sequence: ActiveSequence) -> "OverlaidFile":
+def _replay_in_memory(file: ImageFile, log: Log, sequence: ActiveSequence) -> OverlaidFile:
     if sum(header.entry_length for _, header in sequence.entries) > _MEMORY_BYTES_MAX:
         raise _too_large(file)
     sectors: dict[int, bytes] = {}

@@ -100,7 +100,7 @@ class Tables:
         self.has_lost_writes = False  # replaying the journal found writes to be lost
         self._bat_sectors: dict[int, bytes] = {}
 
-    def _is_unchanged_since(self, known: "Tables") -> bool:
+    def _is_unchanged_since(self, known: Tables) -> bool:
         """Return whether the file is unchanged since `known` were its tables.
 
         The header shows that, because every writer changes the FileWriteGuid first (section 2.2.2).
@@ -433,7 +433,7 @@ async def patched_sectors(file: ImageFile, patches: Mapping[int, bytes]) -> dict
     return {at: bytes(sector) for at, sector in found.items()}
 
 
-def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "array[int]"]:
+def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, array[int]]:
     """Return the values of all blocks and the offsets of all bitmaps, and claim their space."""
     geometry = bat.geometry
     keeps = geometry.entry_count <= _BLOCKS_KEPT_MAX

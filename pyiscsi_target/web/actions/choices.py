@@ -1,6 +1,6 @@
 """The values that the forms of the web UI offer."""
 
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from ...admin.actions.context import ActionContext
 from ...admin.actions.disks.snapshot_selection import images_with_snapshots

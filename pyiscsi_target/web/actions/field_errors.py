@@ -2,8 +2,7 @@
 
 import re
 from collections.abc import Iterator
-
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from ...config.editing.settings import settings_of
 from ...config.load import ConfigError

@@ -13,7 +13,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
-from typing import TypeVar
 
 from ...admin.actions.action import Action
 from ...admin.actions.context import ActionContext, Outcome
@@ -24,8 +23,6 @@ from ...util.files import read_file
 from ...util.os_errors import reason
 from ...util.threads import run_in_thread
 from .operations import Operation, Operations, Summary
-
-T = TypeVar("T")
 
 PREVIEWS_MAX = 100  # the oldest preview expires first
 READ_TIMEOUT_S = 20.0  # for file systems and disks to respond
@@ -159,7 +156,7 @@ class Previews:
             raise Outdated(message)
 
 
-async def read_in_thread(read: Callable[[], T]) -> T:
+async def read_in_thread[T](read: Callable[[], T]) -> T:
     """Call `read` in a dedicated thread, because a file system may hang. Raises ExpectedError."""
     async with read_timeout():
         return await run_in_thread(read)

@@ -102,7 +102,7 @@ def stat_of(pid):
     """Return the state, the parent and the other fields, or nothing if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

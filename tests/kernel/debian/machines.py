@@ -101,5 +101,5 @@ def _connect(commands, path):
     while True:
         try:
             return commands.connect(str(path))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             threading.Event().wait(0.1)

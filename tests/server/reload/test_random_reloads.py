@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections import Counter
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,7 +19,6 @@ BLOCKS = 256
 HOSTS = 4
 RELOADS = 12
 Table = dict[str, Any]
-Key = TypeVar("Key")
 
 
 def target_name(number):

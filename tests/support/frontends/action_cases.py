@@ -100,7 +100,7 @@ class Lab(ABC):
         text = text.replace(self.path(""), "DIR").replace("\\", "/")
         return re.sub(r"\d{4}-\d\d-\d\d[T_ ][\d:.-]+Z?(-\d+)?", "TIME", text)
 
-    async def steps(self, scenario: str) -> AsyncIterator[tuple[Json, "Effect"]]:
+    async def steps(self, scenario: str) -> AsyncIterator[tuple[Json, Effect]]:
         """Yield each request of a scenario when the server is prepared for it."""
         await self.use_disks()
         for step in SCENARIOS[scenario]:

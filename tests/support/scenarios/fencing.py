@@ -158,7 +158,7 @@ class Node:
                 result = await path.execute(
                     0, write_16(slot * WRITE_BLOCKS, WRITE_BLOCKS), data_out=write.stamp
                 )
-            except (ConnectionLost, TaskAborted):
+            except ConnectionLost, TaskAborted:
                 return
             self._note(write, result)
             refusals += not result.good
@@ -193,7 +193,7 @@ class Rounds:
     @classmethod
     async def begin(
         cls, portal: Portal, target: str, store: SlowStore, source: random.Random
-    ) -> "Rounds":
+    ) -> Rounds:
         nodes = []
         for name in "ab":
             paths = []
@@ -244,7 +244,7 @@ class Rounds:
         self._count()
         self.owner, self.challenger = challenger, owner
 
-    def _start_writers(self) -> list["asyncio.Task[None]"]:
+    def _start_writers(self) -> list[asyncio.Task[None]]:
         depth = self.source.randint(1, SLOTS_PER_PATH)
         paths = 1 if self.kind in SINGLE_WRITER_TYPES else PATHS  # then only one nexus may write
         return [

@@ -53,7 +53,7 @@ class Meter:
         self._pid = pid
         self.cost = Cost(0.0, 0)
 
-    def __enter__(self) -> "Meter":
+    def __enter__(self) -> Meter:
         reset_peak(self._pid)
         self._started_s = cpu_seconds(self._pid)
         return self

@@ -4,8 +4,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from ....config.load import ConfigError, disk_files
 from ....config.model import Config

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from ....config.model import Config, DiskConfig
 from ....disks.dependents import Dependents
@@ -25,8 +24,6 @@ from ...control import Json
 from ...control.requests import ChangeSnapshotRequest, ResizeRequest, SnapshotRequest
 from ...handlers.snapshot_request import CHANGES, Children, change_labels, change_snapshots
 from ..context import ActionContext
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +144,7 @@ class _Files:
     def why_in_use(self, disks: Collection[str]) -> list[str]:
         return []
 
-    async def read(self, disk: str, call: Callable[[], T]) -> T:
+    async def read[T](self, disk: str, call: Callable[[], T]) -> T:
         return call()
 
     @asynccontextmanager

@@ -9,8 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-
-from typing_extensions import TypedDict
+from typing import TypedDict
 
 from ....config.load import disk_files
 from ....config.model import Config

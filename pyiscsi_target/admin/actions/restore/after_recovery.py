@@ -7,9 +7,9 @@ still to be resumed: the first backup of the restored server no longer lists the
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from typing import TypedDict
 
 from pydantic import TypeAdapter, ValidationError
-from typing_extensions import TypedDict
 
 from ....backup.catalog import moved_destinations
 from ....backup.destination import Backup, directories_in, with_subdirectories
@@ -106,7 +106,7 @@ def last_recovery(config: Config) -> LastRecovery | None:
         if time.time() - file.stat().st_mtime > _NOTE_S:
             return None
         note = TypeAdapter(LastRecovery).validate_json(read_small(file))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     destinations = {str(job.destination) for job in config.backup_jobs.values()}
     jobs = (job for job in note["jobs"] if job.get("name") not in config.jobs)

@@ -57,7 +57,7 @@ class Certificate:
     is_self_signed: bool = False
 
     @classmethod
-    def choose(cls, directory: Path, file: Path | None, key_file: Path | None) -> "Certificate":
+    def choose(cls, directory: Path, file: Path | None, key_file: Path | None) -> Certificate:
         """Return the user's certificate if `file` is set, or else the self-signed one."""
         if file is not None:
             return cls(file, key_file or file)

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
-from typing import Self, TypeVar
+from typing import Self
 
 from pydantic import BaseModel, ValidationError
 
@@ -40,8 +40,6 @@ _OBVIOUS_WORDS = ("pyiscsi-target", "pyiscsi", "iscsi")
 _PASSWORD_FILE = "password.json"
 _SETUP_FILE = "setup-link.json"
 _SIGN_INS_FILE = "sign-ins.json"
-
-_Model = TypeVar("_Model", bound=BaseModel)
 
 
 class PasswordHash(BaseModel, frozen=True):
@@ -226,10 +224,10 @@ def require_acceptable(password: str) -> None:
         )
 
 
-def _read(path: Path, model: type[_Model]) -> _Model | None:
+def _read[M: BaseModel](path: Path, model: type[M]) -> M | None:
     try:
         return model.model_validate_json(read_file(path))
-    except (FileNotFoundError, ValidationError):
+    except FileNotFoundError, ValidationError:
         return None
 
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from struct import Struct
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from ....util.event_loop import running_reactor
 from ....util.memory import page_aligned
@@ -96,8 +96,7 @@ class Operation:
     """The number of bytes transferred, a negative errno, or `REJECTED`."""
 
 
-T = TypeVar("T", bound=Operation)
-OnEnded = Callable[[list[T]], None]
+type OnEnded[T: Operation] = Callable[[list[T]], None]
 
 
 class AioContext:
@@ -106,7 +105,7 @@ class AioContext:
     `free` is the number of operations that can still be submitted.
     """
 
-    _by_loop: ClassVar[dict[asyncio.AbstractEventLoop, "AioContext"]] = {}
+    _by_loop: ClassVar[dict[asyncio.AbstractEventLoop, AioContext]] = {}
     last_failure: ClassVar[str] = ""  # the reason why `acquire` last returned None
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -144,7 +143,7 @@ class AioContext:
         self._reactor.add_eventfd(self._eventfd, self._reap)
 
     @classmethod
-    def acquire(cls) -> "AioContext | None":
+    def acquire(cls) -> AioContext | None:
         """Return the context of the running event loop, or None if AIO is not available."""
         loop = asyncio.get_running_loop()
         if loop not in cls._by_loop:
@@ -184,7 +183,9 @@ class AioContext:
             if size_bytes and len(idle) * size_bytes < _IDLE_BUFFER_BYTES:
                 idle.append(operation.buffer)
 
-    def submit(self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]) -> None:
+    def submit[T: Operation](
+        self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]
+    ) -> None:
         """Submit operations that cannot block, with one system call.
 
         `on_complete` receives operations as they complete, including those that the kernel rejects.
@@ -196,7 +197,7 @@ class AioContext:
         if accepted != len(operations):
             self._submit_from(self._call, iocbs, max(accepted, 0), len(operations))
 
-    def prepare(
+    def prepare[T: Operation](
         self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]
     ) -> Callable[[], None]:
         """Like `submit`, but return a function that submits the operations from a thread.
@@ -208,12 +209,12 @@ class AioContext:
         self._register(operations, on_complete)
         return partial(self._submit_from, _system_call(blocking=True), iocbs, 0, len(operations))
 
-    def _register(self, operations: list[T], on_complete: OnEnded[T]) -> None:
+    def _register[T: Operation](self, operations: list[T], on_complete: OnEnded[T]) -> None:
         self.free -= len(operations)
         for operation in operations:
             self._in_flight[id(operation)] = operation, on_complete
 
-    def _pack(self, iocbs: _Iocbs, operations: list[T], fd: int, flags: int) -> None:
+    def _pack[T: Operation](self, iocbs: _Iocbs, operations: list[T], fd: int, flags: int) -> None:
         at = 0
         for operation in operations:
             _pack_iocb(

@@ -34,7 +34,7 @@ def _is_available(provider: object, name: str, flags: int = 0) -> bool:
         getattr(provider, name)(-1, (bytearray(1),), 0, flags)
     except OSError as error:
         return error.errno == errno.EBADF
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         pass
     return False
 

@@ -16,7 +16,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from ...base import Buffer, StorageError
 from ..workers import Workers
@@ -25,8 +24,6 @@ from .flushes import DirtyData, Durability
 from .in_flight import InFlight
 from .inline import InlineIo
 from .page_cache import WriteExclusion
-
-R = TypeVar("R")
 
 
 @dataclass(eq=False)
@@ -46,17 +43,17 @@ class ThreadedIo:
         self._no_durable_writes: asyncio.Event | None = None
         self._writing_alone = asyncio.Lock()
 
-    async def run(self, call: Callable[[], R]) -> R:
+    async def run[R](self, call: Callable[[], R]) -> R:
         """Run a call that does not write to the file in a thread, and return the result."""
         with self._in_flight:
             return await self._workers.run(call)
 
-    async def reallocate(self, offset_bytes: int, length_bytes: int, call: Callable[[], R]) -> R:
+    async def reallocate[R](self, offset_bytes: int, length_bytes: int, call: Callable[[], R]) -> R:
         """Make a call that allocates or frees the blocks of this range."""
         with self._in_flight.reallocating():
             return await self._modify(offset_bytes, length_bytes, call)
 
-    async def _modify(self, offset_bytes: int, length_bytes: int, call: Callable[[], R]) -> R:
+    async def _modify[R](self, offset_bytes: int, length_bytes: int, call: Callable[[], R]) -> R:
         """Make a call that may dirty the page cache in this range."""
         if self._file.direct_fd < 0 and not self._file.needs_guard:
             return await self.run(call)

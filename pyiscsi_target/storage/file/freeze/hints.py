@@ -51,7 +51,7 @@ class FreezeHints:
             root = _root_of_file_system(fd)
             if root in (None, os.path.dirname(os.readlink(b"/proc/self/fd/%d" % fd))):
                 return False
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         watch: int = self._library.inotify_add_watch(self._fd, root, _OPENED)
         if root == b"/":
