@@ -48,6 +48,7 @@ from .identity.detached import has_changed_while_detached
 from .identity.document import IdentityRecord
 from .lost_files import Fate, LostFile
 from .reopening import exchangeable_image
+from .restore_marker import RestoreInterrupted
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
@@ -89,6 +90,7 @@ class ServedDisk:
         # The missing parent image, if that is why the disk is not ready
         self.missing_parent: Path | None = None
         self.remedies: Sequence[Remedy] = ()  # for `why_not_ready`
+        self.is_restore_interrupted = False  # whether that is `why_not_ready`
         self.configure(config, full_config)
         self.lost_files: tuple[LostFile, ...] = ()
         self._record_probe(ProbeResult(0))
@@ -238,6 +240,7 @@ class ServedDisk:
         """Fail all commands from now on. Each distinct reason is logged once."""
         reason = str(error) or repr(error)
         self.remedies = remedies_of(error)
+        self.is_restore_interrupted = isinstance(error, RestoreInterrupted)
         if self.why_not_ready == reason:
             return
         self.why_not_ready = reason

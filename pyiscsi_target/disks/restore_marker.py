@@ -36,10 +36,14 @@ from .backend import Backend
 from .identity.document import IdentityRecord, Records, RestoreRecord, load_records
 from .identity.records import state_errors
 
-RESTORE_AGAIN = "Restore again"
-"""The label of the remedy for an interrupted restore."""
-
+_RESTORE_AGAIN = "Restore again"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+
+
+class RestoreInterrupted(StorageError):
+    """A disk stays offline until its restore is repeated, which the error's remedy does."""
+
+
 _NO_FILE = ""  # in a record: the disk is marked, but may have no marker file yet
 
 
@@ -127,7 +131,7 @@ class RestoreMarker:
         source = remedy.arguments.get("folder") or "a backup"
         if "snapshot" in remedy.arguments:
             source = f'snapshot "{remedy.arguments["snapshot"]}"'
-        return StorageError(
+        return RestoreInterrupted(
             StorageFault.INVALID,
             f"restoring it from {source} was interrupted; restore it again, or delete"
             f" {self._file} to serve it as it is",
@@ -226,11 +230,11 @@ def _remedy(state: StateReader, disk: str) -> Remedy:
         arguments = record.arguments or arguments
     if not _is_of_snapshot(arguments):
         # Older versions did not record the backup.
-        return Remedy(RESTORE_AGAIN, "restore-disk", arguments or {"folder": None, "disk": disk})
+        return Remedy(_RESTORE_AGAIN, "restore-disk", arguments or {"folder": None, "disk": disk})
     # A backup finds a renamed disk by its seed, but a snapshot needs the current names.
     if record and (names := _disks_of(record.id, records)):
         arguments = arguments | {"disk": names}
-    return Remedy(RESTORE_AGAIN, "restore", arguments)
+    return Remedy(_RESTORE_AGAIN, "restore", arguments)
 
 
 def _disks_of(restore_id: str | None, records: Records) -> list[str]:

@@ -7,7 +7,6 @@ from functools import partial
 
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
-from ....disks.restore_marker import RESTORE_AGAIN
 from ....server.running_config import RunningConfig
 from ....storage.base import THREADS_PER_STORE
 from ....storage.schemes import is_in_ceph
@@ -65,12 +64,12 @@ class DiskAlerts:
             remedy = f"{comes_online} If you change the config, reload it:"
             action: Remedy | None = self._remedy("Reload the config", "reload")
             others = disk.remedies
-            cause = _without_file_name(disk.why_not_ready, disk)
-            if others and others[0].label == RESTORE_AGAIN:
+            cause: str | None = _without_file_name(disk.why_not_ready, disk)
+            if disk.is_restore_interrupted:
                 remedy = "It stays offline until it is restored. Repeat the restore:"
                 action = replace(others[0], config=self._config_file)
                 others = ()
-                cause = RESTORE_AGAIN  # the command is the same for all disks of the restore
+                cause = None  # the command is the same for all disks of the restore
             elif disk.config.cdrom:
                 remedy = f"{comes_online} To use another ISO file:"
                 action = self._remedy("Change disc", "change-disc", disk=name, image=None)
@@ -89,6 +88,7 @@ class DiskAlerts:
                 disk=name,
                 harm=disk.why_not_ready,
                 cause=cause,
+                is_restore_interrupted=disk.is_restore_interrupted,
             )
         if disk.hangs:
             yield Alert(

@@ -26,7 +26,6 @@ from ....backup.catalog import (
 from ....backup.destination import LOCK, Backup, Image, may_exist
 from ....config.model import Config
 from ....disks.identity.document import IdentityRecord, load_records
-from ....disks.restore_marker import RESTORE_AGAIN
 from ....disks.served import ServedDisks
 from ....linux.mount_table import missing_mount
 from ....state.store import StateError, StateReader
@@ -184,7 +183,7 @@ class LostDisks:
 
     def _amended(self, alert: Alert, config_file: str) -> Alert:
         disk = alert.disk
-        if alert.kind != "disk_not_ready" or alert.cause == RESTORE_AGAIN:
+        if alert.kind != "disk_not_ready" or alert.is_restore_interrupted:
             return alert
         if disk not in self._found.not_ready:
             return replace(alert, settles_s=TRANSIENT_S)
