@@ -4,7 +4,7 @@ CONFIG ?= configs/local.toml
 ARGS ?=
 BIN := .venv/bin
 
-.PHONY: record-guide serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs deb windows-zip dev clean
+.PHONY: record-guide serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs deb windows-zip dev supported-venv clean
 
 serve: .venv/runtime $(filter configs/local.toml,$(CONFIG))
 	$(BIN)/pyiscsi-target serve $(CONFIG)
@@ -74,13 +74,23 @@ windows-zip: .venv/test
 
 dev: .venv/dev
 
+IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info < (3, 15))'
+GET_PYTHON := Run make with PYTHON=/path/to/python3.15. To install it, see docs/installation.md.
+
+# Stamps and pip's file do not show which Python made an existing .venv.
+supported-venv:
+	@[ ! -e .venv/bin/pip ] || $(BIN)/python $(IS_SUPPORTED) || { \
+		echo "Python 3.15 is needed, but .venv has another version. Delete it: rm -r .venv" >&2; \
+		$(PYTHON) $(IS_SUPPORTED) || echo "$(GET_PYTHON)" >&2; exit 1; }
+
 # Without Debian's python3-venv, `python3 -m venv` fails after it has created .venv/bin/python.
-.venv/bin/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "Python 3.11 or newer is needed: make PYTHON=/path/to/python3.11" >&2; exit 1; }
+# The executable is resolved, because other users cannot follow a link in a private directory,
+# such as pyenv's in root's home.
+.venv/bin/pip: | supported-venv
+	@$(PYTHON) $(IS_SUPPORTED) || { echo "Python 3.15 is needed. $(GET_PYTHON)" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null \
 		|| { echo "Python's venv module is missing: apt-get install python3-venv" >&2; exit 1; }
-	$(PYTHON) -m venv .venv
+	"$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys.executable))')" -m venv .venv
 
 .venv/runtime: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .

@@ -1,5 +1,6 @@
 """Puts the man page into the wheel, which the commands themselves describe."""
 
+import platform
 import sys
 import tempfile
 from pathlib import Path
@@ -18,6 +19,12 @@ class ManPage(BuildHookInterface):
 
         That has no man page, and would otherwise install every dependency twice.
         """
+        # Otherwise, pip would report the wrong version only after the man page had failed.
+        if platform.python_version() not in self.metadata.core.python_constraint:
+            sys.exit(
+                f"pyiscsi-target needs Python {self.metadata.core.requires_python}, but this is"
+                f" {platform.python_version()}. To install it, see docs/installation.md."
+            )
         if "get_requires_for_build_editable" in sys.argv:
             return []
         return list(self.metadata.core.dependencies)

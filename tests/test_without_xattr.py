@@ -1,4 +1,4 @@
-"""Python 3.11 on musl has no functions for extended attributes."""
+"""Python has the functions for extended attributes only on Linux."""
 
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.linux import posix_acl

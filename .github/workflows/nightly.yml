@@ -33,7 +33,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - name: Remove the upper bounds
         run: sed -i -E 's/,<[0-9.]+"/"/' pyproject.toml
       - run: make dev && .venv/bin/python -m pip list

@@ -18,13 +18,9 @@ concurrency:
 
 jobs:
   linux:
-    name: Ubuntu as an ordinary user, Python ${{ matrix.python }}
+    name: Ubuntu as an ordinary user
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -32,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: make test
 
   all:
@@ -58,7 +54,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make dev && scripts/install-test-tools
       - run: .venv/bin/python -m pytest --require-tools tests/container/test_image.py
         env:

@@ -33,7 +33,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: pip install --editable . hypothesis pytest pytest-asyncio pytest-timeout
       - run: python -m pytest --confcutdir tests/windows tests/windows  # the fixtures for all tests need Linux
 
@@ -47,7 +47,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v2
       - run: make windows-zip
       - uses: actions/upload-artifact@v7

@@ -29,7 +29,7 @@ TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
 
 
-class _Disk(click.ParamType):  # type: ignore[type-arg]  # not generic before click 8.4
+class _Disk(click.ParamType[tuple[Path, int | None]]):
     name = "disk"
 
     def convert(

@@ -7,7 +7,6 @@ what is permitted, and a call that is not replaced here merely fails.
 
 import builtins
 import errno
-import glob
 import io
 import os
 import stat
@@ -42,12 +41,6 @@ def forward_denied_calls(directory: str, *, asks_first: bool) -> None:
     replacements: dict[str, _Call] = {"access": _access, "scandir": _scandir}
     vars(os).update(replacements)
     vars(builtins)["open"] = vars(io)["open"] = _open_stream
-    # Python 3.13's `Path.glob` keeps its own references to `scandir` and `lstat`, so replace those
-    # too.
-    globber = getattr(glob, "_StringGlobber", None)
-    if globber is not None and getattr(globber, "scandir", None) is _native_scandir:
-        globber.scandir = staticmethod(os.scandir)
-        globber.lstat = staticmethod(os.lstat)
 
 
 def _call(native: _Call, by_root: _Call, asks_first: bool, *arguments: Any, **options: Any) -> Any:

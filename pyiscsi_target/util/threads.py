@@ -17,8 +17,8 @@ async def shielded[R](work: Coroutine[Any, Any, R]) -> R:
 async def result_of[R](future: asyncio.Future[R]) -> R:
     """Return the result of a future, which continues if the caller is cancelled.
 
-    Unlike `asyncio.shield` since Python 3.14, this logs no traceback if the future then fails and
-    its owner retrieves the exception.
+    Unlike `asyncio.shield`, this logs no traceback if the future then fails and its owner
+    retrieves the exception.
     """
     if not future.done():
         await asyncio.wait((future,))

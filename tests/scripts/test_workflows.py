@@ -39,10 +39,13 @@ def test_actionlint_and_shellcheck_accept_the_workflows():
     run_tool(["shellcheck", ROOT / "scripts/test-other-machine"])
 
 
-def test_the_other_machine_has_the_newest_python_of_the_matrix():
-    newest = load("tests.yml")["jobs"]["linux"]["strategy"]["matrix"]["python"][-1]
-    script = (ROOT / "scripts/test-other-machine").read_text(encoding="utf-8")
-    assert f"python_version={newest} " in script
+def test_workflows_and_scripts_use_the_required_python():
+    files = [ROOT / "Makefile", ROOT / "Dockerfile", ROOT / "scripts/test-other-machine"]
+    files += [ROOT / ".github/in-debian", *(ROOT / ".github/workflows").iterdir()]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    for file in files:
+        versions = set(re.findall(r"(?<![\d.])3\.1\d\b", file.read_text(encoding="utf-8")))
+        assert versions == {project["requires-python"].removeprefix(">=")}, file
 
 
 def test_release_publishes_after_the_tests_and_to_pypi_last():

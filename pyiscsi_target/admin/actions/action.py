@@ -11,7 +11,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import Annotated, ClassVar, Self
 
@@ -142,12 +142,11 @@ _ONE_OR_MORE = BeforeValidator(
     lambda value: [value] if isinstance(value, str) else value,
     json_schema_input_type=str | list[str],
 )
-# The two types must not share a Field, in which pydantic 2.9 stores a model's default.
-_disk_or_list = partial(
-    Field, alias="disk", description="The name of a disk in the config, or a list of names."
+_DISK_OR_LIST = Field(
+    alias="disk", description="The name of a disk in the config, or a list of names."
 )
-Disks = Annotated[tuple[Text, ...], Field(min_length=1), _ONE_OR_MORE, _disk_or_list()]
-OptionalDisks = Annotated[tuple[Text, ...], _ONE_OR_MORE, _disk_or_list(), Positional()]
+Disks = Annotated[tuple[Text, ...], Field(min_length=1), _ONE_OR_MORE, _DISK_OR_LIST]
+OptionalDisks = Annotated[tuple[Text, ...], _ONE_OR_MORE, _DISK_OR_LIST, Positional()]
 Force = Annotated[
     bool, Field(description="Proceed even if initiators are connected or hold a reservation.")
 ]

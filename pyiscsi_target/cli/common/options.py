@@ -36,8 +36,7 @@ class ImagePath(click.Path):
         return super().convert(value, param, ctx)
 
 
-# `click.ParamType[T]` would need click 8.4.
-class Parsed[T](click.ParamType):  # type: ignore[type-arg]
+class Parsed[T](click.ParamType[T]):
     """A parameter that `parse` converts, or rejects with ValueError.
 
     `warn` returns a warning for a value that is valid but probably not what the user meant.

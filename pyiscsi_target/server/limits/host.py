@@ -33,10 +33,7 @@ def _physical_bytes() -> int:
 
 def available_processors() -> float:
     """Return the number of usable processors, or the lowest CPU quota of the control groups."""
-    if hasattr(os, "sched_getaffinity"):
-        count = len(os.sched_getaffinity(0))
-    else:
-        count = os.cpu_count() or 1
+    count = os.process_cpu_count() or 1
     quotas = (
         _numbers(group / "cpu.cfs_quota_us") + _numbers(group / "cpu.cfs_period_us")
         if is_v1

@@ -42,14 +42,14 @@ def test_cgroup_v1_memory_limit_is_found_in_a_container(cgroups):
     ("quota", "processors"), [("150000 100000", 1.5), ("max 100000", 64), ("9900000 100000", 64)]
 )
 def test_a_quota_limits_the_processors(cgroups, monkeypatch, quota, processors):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
     write(cgroups / "own", "0::/target.service\n")
     write(cgroups / "cgroup/target.service/cpu.max", quota)
     assert host.available_processors() == processors
 
 
 def test_cgroup_v1_quota_limits_the_processors(cgroups, monkeypatch):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
     write(cgroups / "own", "4:cpu,cpuacct:/docker/1f\n")
     write(cgroups / "cgroup/cpu/cpu.cfs_quota_us", "50000\n")
     write(cgroups / "cgroup/cpu/cpu.cfs_period_us", "100000\n")

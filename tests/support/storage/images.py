@@ -42,6 +42,5 @@ def content_of(path: Path) -> bytes:
 def content_of_open(disk: BackingStore) -> bytearray:
     """Return the content of an open disk. Needs a thread without an event loop."""
     into = bytearray(disk.size_bytes)
-    # As the task's result, the data would be slow: Python 3.11's `asyncio.run` computes its repr.
     asyncio.run(disk.read(0, memoryview(into)))
     return into

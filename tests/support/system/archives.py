@@ -21,7 +21,5 @@ class _SparseTarFile(tarfile.TarFile):
 
 
 def unpack(archive: Path, directory: Path) -> None:
-    """Extract an archive. Python before 3.11.4, as in Debian 12, has no `filter` argument."""
     with _SparseTarFile.open(archive) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(directory)

@@ -67,7 +67,7 @@ def python_warning() -> str:
     return (
         f"{sys.base_prefix}: this Python was built without --enable-optimizations, and needs 13 to"
         " 18% more CPU time. For comparable figures, remove .venv and recreate it with another"
-        " Python: make PYTHON=/usr/bin/python3 dev"
+        " Python: make PYTHON=/path/to/python3.15 dev"
     )
 
 

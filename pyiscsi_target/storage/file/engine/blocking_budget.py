@@ -12,8 +12,7 @@ One stall, such as write-back throttling after a burst, must not slow a disk for
 therefore also ends after a run of fast calls in threads. Each time the disk stalls the event loop
 again soon afterwards, that run must be four times as long.
 
-Shorter waits are cache misses, which `miss_budget` accounts for. The clock is `perf_counter`,
-because `monotonic` ticks only every 15.6 ms on Windows before Python 3.13.
+Shorter waits are cache misses, which `miss_budget` accounts for.
 """
 
 import math

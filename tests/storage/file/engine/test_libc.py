@@ -1,4 +1,4 @@
-"""The I/O engine on a Python whose `os` lacks the RWF flags and `copy_file_range`."""
+"""The I/O engine on a Python whose `os` lacks the RWF flags and some system calls."""
 
 import errno
 import os
@@ -33,7 +33,7 @@ def portable_python(monkeypatch):
 
         return checked
 
-    for name in ("RWF_NOWAIT", "RWF_DSYNC", "copy_file_range"):
+    for name in ("RWF_NOWAIT", "RWF_DSYNC", "copy_file_range", "memfd_create"):
         monkeypatch.delattr(os, name, raising=False)
     for name in ("preadv", "pwritev"):
         monkeypatch.setattr(os, name, without_flags(getattr(os, name)))
@@ -41,6 +41,19 @@ def portable_python(monkeypatch):
         monkeypatch.setattr(module, "flagged_io", libc._provider("RWF_NOWAIT", "preadv2"))
     copies = libc._provider("copy_file_range", "copy_file_range")
     monkeypatch.setattr(copy_range, "kernel_copies", copies)
+    memory_files = libc._provider("memfd_create", "memfd_create")
+    monkeypatch.setattr("pyiscsi_target.storage.open.memory_files", memory_files)
+
+
+async def test_ram_disk_stays_in_memory(portable_python, opener):
+    store = opener("ram:", PAGE)
+    assert store.describe_route().name == "memory"
+    await store.close()
+
+
+def test_children_do_not_inherit_a_ram_disk():
+    with open(libc.Libc().memfd_create("disk"), "rb") as file:
+        assert not os.get_inheritable(file.fileno())
 
 
 @pytest.mark.slow
