@@ -2,12 +2,13 @@
 
 import re
 import shutil
+import subprocess
 import sys
 
 import pytest
 
 from tests.support.servers.server import ROOT
-from tests.support.system.process import NO_HISTORY, run_tool
+from tests.support.system.process import NO_HISTORY, run_tool, tool
 
 TIMEOUT_S = 600
 
@@ -55,11 +56,51 @@ def test_an_upgraded_clone_runs_the_new_version(tmp_path, monkeypatch, is_from_o
 @pytest.mark.slow
 def test_make_completes_a_virtual_environment_without_pip(tmp_path):
     """The README's first command leaves one if Debian's python3-venv is missing."""
-    for name in ("Makefile", "pyproject.toml"):
-        shutil.copy(ROOT / name, tmp_path)
     run_tool([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"])
-    planned = run_tool(["make", "--dry-run", "--directory", tmp_path, "serve"]).stdout
+    planned = make_in(tmp_path, "--dry-run", "serve").stdout
     assert "-m venv .venv" in planned
+
+
+def make_in(directory, *arguments):
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, directory)
+    command = [tool("make"), "--directory", directory, *arguments]
+    return subprocess.run(command, capture_output=True, text=True)
+
+
+def old_python(path):
+    """Create a program that fails the Makefile's check of the version."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("#!/bin/sh\nexit 1\n", encoding="utf-8")
+    path.chmod(0o755)
+    return path
+
+
+def test_make_names_the_python_that_it_needs(tmp_path):
+    done = make_in(tmp_path, "serve", f"PYTHON={old_python(tmp_path / 'python3')}")
+    assert done.returncode != 0
+    assert "PYTHON=/path/to/python3.15" in done.stderr
+    assert not (tmp_path / ".venv").exists()
+
+
+@pytest.mark.parametrize("target", ["serve", "test"])
+def test_make_rejects_a_virtual_environment_of_an_older_python(tmp_path, target):
+    old_python(tmp_path / ".venv/bin/python")
+    old_python(tmp_path / ".venv/bin/pip")
+    done = make_in(tmp_path, target, f"PYTHON={sys.executable}")
+    assert done.returncode != 0
+    assert "rm -r .venv" in done.stderr
+    assert "pip install" not in done.stdout
+
+
+@pytest.mark.slow
+def test_virtual_environment_does_not_depend_on_a_link_to_python(tmp_path):
+    link = tmp_path / "private"
+    link.symlink_to(sys.base_prefix)
+    done = make_in(tmp_path, ".venv/bin/pip", f"PYTHON={link}/bin/python3")
+    assert done.returncode == 0, done.stderr
+    link.unlink()
+    run_tool([tmp_path / ".venv/bin/pip", "--version"])
 
 
 @pytest.mark.parametrize(
@@ -68,9 +109,6 @@ def test_make_completes_a_virtual_environment_without_pip(tmp_path):
 def test_make_test_installs_the_packages_of_slow_tests_only_for_them(
     tmp_path, arguments, installs_all
 ):
-    for name in ("Makefile", "pyproject.toml"):
-        shutil.copy(ROOT / name, tmp_path)
-    command = ["make", "--dry-run", "--directory", tmp_path, "test", f"ARGS={arguments}"]
-    planned = run_tool(command).stdout
+    planned = make_in(tmp_path, "--dry-run", "test", f"ARGS={arguments}").stdout
     assert ("'.[test]'" in planned) == installs_all
     assert ("quick_requirements" in planned) != installs_all
