@@ -9,6 +9,7 @@ from pathlib import Path
 from ..config.model import ServerConfig
 from ..config.own_addresses import has_address
 from ..config.values import Endpoint, Network, parse_host
+from ..util.os_errors import VOLUME
 
 _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default route matches
     "0.0.0.0": (socket.AF_INET, "192.0.2.1"),
@@ -16,6 +17,7 @@ _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default 
 }
 NETWORK_INTERFACES = Path("/sys/class/net")
 CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")  # of Docker and of Podman
+_CONTAINER_VARIABLES = ("KUBERNETES_SERVICE_HOST", VOLUME)  # containerd leaves no marker
 
 
 def own_networks() -> dict[str, Network]:
@@ -107,7 +109,8 @@ def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:
 
 def in_container() -> bool:
     """Return whether this process runs in a container."""
-    return "KUBERNETES_SERVICE_HOST" in os.environ or any(map(os.path.exists, CONTAINER_MARKERS))
+    has_variable = any(name in os.environ for name in _CONTAINER_VARIABLES)
+    return has_variable or any(map(os.path.exists, CONTAINER_MARKERS))
 
 
 def on_container_network() -> bool:

@@ -28,7 +28,7 @@ def test_a_container_on_the_hosts_network_is_not_behind_nat(
     assert local_addresses.on_container_network() is expected
 
 
-@pytest.mark.parametrize("sign", ["marker", "variable"])
+@pytest.mark.parametrize("sign", ["marker", "KUBERNETES_SERVICE_HOST", "PYISCSI_TARGET_VOLUME"])
 def test_a_container_is_detected(tmp_path, monkeypatch, sign):
     marker = tmp_path / ".containerenv"
     monkeypatch.setattr(local_addresses, "CONTAINER_MARKERS", (tmp_path / ".dockerenv", marker))
@@ -36,5 +36,5 @@ def test_a_container_is_detected(tmp_path, monkeypatch, sign):
     if sign == "marker":
         marker.touch()
     else:
-        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "192.0.2.1")
+        monkeypatch.setenv(sign, "set")
     assert local_addresses.in_container()
