@@ -3,7 +3,7 @@
 import os
 import secrets
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from socket import gethostname
@@ -11,12 +11,9 @@ from socket import gethostname
 from .. import __version__
 from ..config.load import load_config
 from ..config.model import Config
-from ..config.pipe import base_dir_of
 from ..config.secret_uses import unusable_secrets
 from ..config.values import format_size, why_unreadable
-from ..disks.identity.document import load_records
 from ..state.state_file import encode
-from ..state.store import StateReader
 from ..storage.base import StorageError, StorageFault
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
 from ..storage.file.errors import FAT_LIMIT, exceeds_fat_limit
@@ -28,7 +25,6 @@ from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..util.files import remove
 from ..util.permissions import give_to_owner, make_private_directory
 from ..util.progress import DiskProgress, Progress, split_progress
-from ..util.remedy import Remedy
 from .checksums import checksum_file
 from .destination import Backup, Image, images_by_disk, new_backup, seal
 from .images import Written, write_image
@@ -208,42 +204,6 @@ class Job:
             # A changed block needs at most one sector bitmap, which is as large as the block.
             most_bytes += min(data_bytes, disk.size_bytes // _SIZE_PER_BITMAP_BYTE)
         return most_bytes
-
-    def require_same_server(self, served: PointInTime, is_copy: Callable[[], bool]) -> None:
-        """Raise StorageError if the destination has the backups of another server.
-
-        Otherwise `restore` would mix up the two. A rebuilt server, or another container with the
-        same host name, is accepted: retention tells its disks from the earlier ones. A copied
-        server is accepted if the destination was copied with it. `is_copy` returns whether the
-        original still exists with the same identities.
-        """
-        last = next((backup for backup in self.earlier if backup.manifest is not None), None)
-        if last is None or (then := last.manifest) is None:
-            return
-        if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
-            return
-        seeds = {*last.seeds.values()}
-        has_same_disks = not seeds.isdisjoint(served.seeds.values())
-        if has_same_disks and not is_copy():
-            return
-        message = (
-            f"{self.destination}: has backups of another server (config {then.config} on"
-            f" {then.host}); use another directory"
-        )
-        records = load_records(StateReader(self.config.server.state_dir)).values()
-        if has_same_disks or any(not seeds.isdisjoint(record.former_seeds) for record in records):
-            if self.destination.resolve().is_relative_to(base_dir_of(self.config_file).resolve()):
-                return
-            message += " for this copy of that server"
-            if has_same_disks:
-                message += ", or if you have moved the server, delete the old state directory"
-            raise StorageError(StorageFault.INVALID, message)
-        remedy = Remedy("Restore identity", "restore-identity", config=str(self.config_file))
-        raise StorageError(
-            StorageFault.INVALID,
-            f"{message}, or if this is that server and it has lost its state, set backup_folder and"
-            f" run: {remedy}",
-        ).with_remedy(remedy)
 
 
 def _verified_s(image: Image) -> float:

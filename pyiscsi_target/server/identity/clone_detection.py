@@ -15,6 +15,8 @@ import logging
 import os
 import sys
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,7 @@ from ...config.model import Config
 from ...disks.identity.document import seeds_of
 from ...log import log_event
 from ...state.store import DamagedState, Document, DryRunStore, StateError, StateReader, StateStore
+from ...util import shell
 from ...util.own_command import own_command
 from ...util.threads import run_in_thread
 from ..local_addresses import in_container
@@ -141,19 +144,31 @@ def has_moved(state: StateReader) -> bool:
     return place is not None and place["state_dir"] != os.path.realpath(state.directory)
 
 
-def has_original(config: Config) -> bool:
-    """Return whether the state directory is a copy of another one on this machine. Blocking."""
-    try:
-        return why_copied(DryRunStore(config.server.state_dir), config.disks, ()) is not None
-    except StateError:
-        return False
+def original_of(config: Config) -> str | None:
+    """Return the state directory on this machine of which the config's is a copy. Blocking."""
+    store = DryRunStore(config.server.state_dir)
+    with suppress(StateError):
+        place = _load(store)
+        if place is not None and why_copied(store, config.disks, ()) is not None:
+            return str(place["state_dir"])
+    return None
+
+
+def remedy_for_move(original: str | None) -> str:
+    """Return the step for a server that was moved, given the result of `original_of`."""
+    if original is None:
+        return "if you have moved the server, only make sure that the old one cannot start"
+    rename = shell.join(("mv", original, f"{original}.moved"))
+    return f"if you have moved the server, stop the old one and run `{rename}`"
 
 
 def remedy_for_copy(config: Config) -> str:
+    """Return the steps for a copied state directory, after a move and for a copy. Blocking."""
     command = own_command("disk", "new-identity", "--all", "--config", config.source.argument)
     return (
-        "initiators treat disks with the same identity as one disk; if this is a copy, disconnect"
-        f" the initiators, stop the server and run: {command}"
+        "initiators treat disks with the same identity as one disk;"
+        f" {remedy_for_move(original_of(config))}; if this is a copy, disconnect the initiators,"
+        f" stop the server and run: {command}"
     )
 
 
@@ -178,7 +193,7 @@ async def warn_of_copy(store: StateStore, config: Config) -> None:
         log_event(_log, logging.WARNING, "place_not_stored", reason=error)
         return
     if why is not None:
-        remedy = remedy_for_copy(config)
+        remedy = await run_in_thread(partial(remedy_for_copy, config))
         log_event(_log, logging.WARNING, "identities_copied", reason=why, hint=remedy)
 
 

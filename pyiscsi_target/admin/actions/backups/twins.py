@@ -1,14 +1,18 @@
-"""What commands do about the backups of a twin, which `owners_of` recognizes. Everything blocks."""
+"""What commands do about the backups of another server, or of a twin. Everything blocks."""
 
 import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from socket import gethostname
 
 from ....backup.destination import SPARED, Backup, backups_in, is_backup
 from ....backup.manifest import write_private
 from ....backup.retention import expired
 from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....disks.identity.document import load_records
+from ....server.identity.clone_detection import original_of, remedy_for_move
 from ....state.store import StateReader
 from ....storage.base import StorageError, StorageFault
 from ....util.durability import sync_directory
@@ -16,6 +20,7 @@ from ....util.errors import ExpectedError
 from ....util.files import remove_tree
 from ....util.os_errors import reason
 from ....util.remedy import Remedy
+from ...jobs.backup_report import current_seeds
 from ...monitoring.alerts.last_backups import (
     Owner,
     backups_of,
@@ -27,6 +32,44 @@ from ...monitoring.alerts.last_backups import (
     try_report,
 )
 from ..context import ActionContext
+
+
+def require_same_server(
+    config: Config, file: Path, earlier: Sequence[Backup], own_seeds: Iterable[str | None]
+) -> None:
+    """Raise StorageError if the `earlier` backups in a destination are those of another server.
+
+    Otherwise `restore` would mix up the two. A rebuilt server, or another container with the same
+    host name, is accepted: retention tells its disks from the earlier ones. A copied server is
+    accepted if the destination was copied with it.
+    """
+    last = next((backup for backup in earlier if backup.manifest is not None), None)
+    if last is None or (then := last.manifest) is None:
+        return
+    if (then.host, then.config) == (gethostname(), str(file.absolute())):
+        return
+    destination, seeds = last.path.parent, {*last.seeds.values()}
+    original = None
+    if not seeds.isdisjoint(own_seeds) and (original := original_of(config)) is None:
+        return
+    message = (
+        f"{destination}: has backups of another server (config {then.config} on {then.host}); use"
+        " another directory"
+    )
+    records = load_records(StateReader(config.server.state_dir)).values()
+    if original or any(not seeds.isdisjoint(record.former_seeds) for record in records):
+        if destination.resolve().is_relative_to(base_dir_of(file).resolve()):
+            return
+        message += " for this copy of that server"
+        if original:
+            message += f", or {remedy_for_move(original)}"
+        raise StorageError(StorageFault.INVALID, message)
+    remedy = Remedy("Restore identity", "restore-identity", config=str(file))
+    raise StorageError(
+        StorageFault.INVALID,
+        f"{message}, or if this is that server and it has lost its state, set backup_folder and"
+        f" run: {remedy}",
+    ).with_remedy(remedy)
 
 
 def require_no_twin(context: ActionContext, owners: dict[Backup, Owner]) -> None:
@@ -42,7 +85,14 @@ def require_no_twin(context: ActionContext, owners: dict[Backup, Owner]) -> None
 
 
 def expected_refusal(context: ActionContext, config: Config, folder: Path) -> StorageError | None:
-    """Return the error that a twin will cause for the next backup to a destination, if any."""
+    """Return the error that another server will cause for the next backup to a destination."""
+    earlier = []
+    with suppress(StorageError):  # the server may be able to read what this user cannot
+        earlier = backups_in(folder)
+    try:
+        require_same_server(config, context.file, earlier, current_seeds(config).values())
+    except StorageError as refusal:
+        return refusal
     twins = backups_of(Owner.TWIN, disputed_backups(config, folder))
     return _refusal(context, twins[0]) if twins else None
 
@@ -80,7 +130,7 @@ def why_not_default(twin: Backup) -> str:
     assert twin.manifest is not None
     return (
         f"{twin.path} was made by a copy of the server on {twin.manifest.host}, or before the"
-        " server was reverted to a checkpoint; to use it anyway, specify that path"
+        " server was reverted to a checkpoint"
     )
 
 
@@ -91,7 +141,7 @@ def require_unambiguous(config: Config | None, folder: Path) -> None:
     owners = owners_of(config, backups_in(folder))
     if not (twins := backups_of(Owner.TWIN, owners)):
         return
-    message = f"nothing was restored: {why_not_default(twins[0])}"
+    message = f"nothing was restored: {why_not_default(twins[0])}; to use it, specify that path"
     if others := [backup for backup in owners if backup not in twins]:
         message += f". To use the last backup before those of the copy, specify {others[0].path}"
     raise ExpectedError(message)

@@ -17,13 +17,14 @@ from ....config.model import Config
 from ....disks.identity.document import served_seeds
 from ....state.store import StateReader
 from ....util.errors import ExpectedError, UsageError
+from ....util.remedy import Remedy
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
 from ...jobs.backup_report import current_seeds
 from ..action import Action, Button, Disks, FormField, Text
 from ..backups.backups import Folder
 from ..backups.damage import report_new_damage
-from ..backups.twins import require_unambiguous
+from ..backups.twins import require_unambiguous, why_not_default
 from ..backups.web_backups import is_permitted, require_permitted_backup
 from ..configs import require_disk
 from ..context import ActionContext, Outcome
@@ -252,9 +253,25 @@ class RestoreDisk(Action):
         An older backup is never used instead, because the user has not chosen its point in time.
         """
         backup = sources.newest
+        inspector = Inspector(context.inform, lambda *_: None)
         if why := sources.why_unfit(backup):
-            raise self._unfit(context, sources, why, Inspector(context.inform, lambda *_: None))
+            raise self._unfit(context, sources, why, inspector)
+        if sources.must_be_specified(backup):
+            raise self._ambiguous(context, backup, sources.newest_intact(inspector))
         return backup
+
+    def _ambiguous(self, context: ActionContext, twin: Backup, own: Backup | None) -> ExpectedError:
+        """Return the error that offers a twin's backup, and the last intact one of this server."""
+        newer = self._from(context, twin)
+        message = f"nothing was restored: {why_not_default(twin)}; to use it, run `{newer}`"
+        if own is None:
+            return ExpectedError(message).with_remedy(newer)
+        older = self._from(context, own)
+        message += f". To use the last intact backup that this server knows, run: {older}"
+        return ExpectedError(message).with_remedy(newer).with_remedy(older)
+
+    def _from(self, context: ActionContext, backup: Backup) -> Remedy:
+        return repeated(self, context, f"Restore {backup.path.name}", folder=str(backup.path))
 
     def _require_whole_group(
         self, context: ActionContext, sources: Sources, backup: Backup
@@ -308,7 +325,7 @@ class RestoreDisk(Action):
         backup = sources.newest_intact(inspector)
         if backup is None:
             return ExpectedError(f"{message} No other backup there has {disks} intact")
-        remedy = repeated(self, context, f"Restore {backup.path.name}", folder=str(backup.path))
+        remedy = self._from(context, backup)
         message += f" To restore the newest backup that has {disks} intact, run: {remedy}"
         return ExpectedError(message).with_remedy(remedy)
 

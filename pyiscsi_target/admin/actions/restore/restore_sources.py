@@ -30,7 +30,6 @@ from ...control.requests import describe_disks
 from ...jobs.backup_report import current_seeds, is_removed, known_destinations
 from ...monitoring.alerts.last_backups import Owner, owners_of
 from ..backups.backups import existing_backups
-from ..backups.twins import why_not_default
 from ..configs import listed
 from ..context import ActionContext
 from .identity_match import IdentityMatch
@@ -204,9 +203,11 @@ class Sources:
         ]
         if lacking:
             return f"{backup.path} has no copy of {describe_disks(lacking)}"
-        if not is_backup(self._folder) and self._is_of_twin(backup):
-            return why_not_default(backup)
         return None
+
+    def must_be_specified(self, backup: Backup) -> bool:
+        """Return whether a backup may be a twin's, and the user has given only its destination."""
+        return not is_backup(self._folder) and self._is_of_twin(backup)
 
     @cached_property
     def _owners(self) -> dict[Path, Owner]:

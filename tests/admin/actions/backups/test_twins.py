@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -18,8 +19,9 @@ from pyiscsi_target.backup import writing
 from pyiscsi_target.backup.destination import SPARED, Backup, backups_in
 from pyiscsi_target.backup.manifest import Writer, write_manifest
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.server.identity import clone_detection
-from pyiscsi_target.state.store import StateError, StateStore
+from pyiscsi_target.state.store import StateError, StateReader, StateStore
 from pyiscsi_target.storage import directories
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file import file_mark
@@ -76,7 +78,7 @@ def copy_lab(lab):
 @contextmanager
 def on_host(name):
     with pytest.MonkeyPatch.context() as patch:
-        for module in (owners, writing):
+        for module in (owners, twins, writing):
             patch.setattr(module, "gethostname", lambda: name)
         yield
 
@@ -333,6 +335,42 @@ def test_new_job_announces_its_refusal_instead_of_a_deletion(shared):
     assert "will delete" not in output
 
 
+def test_new_job_announces_that_the_destination_is_another_servers(lab, tmp_path):
+    (tmp_path / "new").mkdir()
+    new = new_lab(tmp_path / "new")
+    output = run("schedule", "add", new.config, "nightly", lab.destination, "--keep", 1)
+    assert run("backup", new.config, lab.destination, status=1) in output
+    assert "will delete" not in output
+
+
+def test_new_job_in_the_servers_own_destination_announces_no_refusal(lab):
+    output = run("schedule", "add", lab.config, "nightly", lab.destination, "--keep", 1)
+    assert "will fail" not in output
+    assert "will delete" in output
+
+
+@pytest.mark.parametrize("command", ["check", "backup"])
+def test_lab_that_was_moved_by_copying_backs_up_after_the_printed_step(lab, command):
+    with lab.serving():
+        pass
+    moved = lab.directory.with_name("new place") / lab.config.name
+    shutil.copytree(lab.directory, moved.parent, ignore=shutil.ignore_patterns("control"))
+    moved.write_text(moved.read_text().replace(str(lab.directory), str(moved.parent)))
+    seeds = seeds_of(StateReader(lab.state_dir))
+    outputs = {
+        "check": run("check", moved),
+        "backup": run("backup", moved, lab.destination, status=1),
+    }
+    assert "new-identity" in outputs["check"]
+    assert "another directory" in outputs["backup"]
+    old, renamed = map(Path, shlex.split(re.findall(r"`mv ([^`]+)`", outputs[command])[0]))
+    old.rename(renamed)
+    assert "same identities" not in run("check", moved)
+    run("backup", moved, lab.destination)
+    assert len(lab.backups()) == 2
+    assert seeds_of(StateReader(moved.with_name("state"))) == seeds
+
+
 def test_refused_server_also_marks_the_last_copy_of_a_disk_that_its_newest_backup_lacks(tmp_path):
     lab = new_lab(tmp_path, "ab")
     for options in ((), (), ("--disk", "a")):
@@ -409,6 +447,25 @@ def test_restore_uses_the_backup_of_a_twin_only_if_that_is_specified(shared, tmp
     assert image.read_bytes().startswith(b"original")
     assert "another" in run("backups", "restore", lab.config, lab.backups()[-1], "a")
     assert image.read_bytes().startswith(b"twin")
+
+
+def test_reverted_server_gets_a_command_for_its_later_backup_and_for_its_last_known_one(lab):
+    image = lab.directory / "a.img"
+    image.write_bytes(b"tuesday".ljust(4096))
+    lab.back_up()
+    exchange_content(lab)
+    refusal = run("backups", "restore", lab.config, lab.destination, "a", status=1)
+    later, known = refusal.rsplit("`", 1)
+    for advice, data in ((later, b"tuesday"), (known, b"original")):
+        paste(advice)
+        assert image.read_bytes().startswith(data)
+
+
+def test_backup_of_a_twin_is_offered_if_the_server_has_none_left(lab):
+    with as_clone(lab):
+        lab.back_up("--keep", 1)
+    paste(run("backups", "restore", lab.config, lab.destination, "a", status=1))
+    assert (lab.directory / "a.img").read_bytes().startswith(b"twin")
 
 
 def test_alert_for_a_lost_image_names_the_servers_own_backup(shared):
