@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.disks.new_disk import unused_name
-from ..admin.actions.disks.previous_settings import with_previous_settings
+from ..admin.actions.disks.deleted_images import renew_deleted
+from ..admin.actions.disks.previous_settings import new_disks
 from ..config.editing.create import (
     NewDisk,
     create_config,
@@ -16,7 +16,7 @@ from ..config.editing.create import (
     require_unused,
     state_dir_for,
 )
-from ..disks.identity.images import KnownDisks
+from ..config.load import load_config
 from ..util import shell
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import import_from
@@ -124,6 +124,7 @@ def init(
         chap=chap,
         moves=moves,
     )
+    renew_deleted(load_config(config), entries, inform)
     _print_next_step(config)
     if not allow:
         echo("No initiator can connect yet. To allow one, by its name, address or network, run:")
@@ -168,11 +169,5 @@ def _disk(text: str) -> tuple[Path, int | None]:
 
 def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str, NewDisk]:
     """Return the config entries of the disks, by name."""
-    known = KnownDisks(state_dir_for(config).absolute())
-    entries: dict[str, NewDisk] = {}
-    for image, size_bytes in disks:
-        name = unused_name(image, entries, known, f"rename it to {{}} in {config}", inform)
-        entries[name] = with_previous_settings(
-            name, image, size_bytes, config, "--disk PATH=SIZE", inform, known=known
-        )
-    return entries
+    state_dir = state_dir_for(config).absolute()
+    return new_disks(disks, config, "--disk PATH=SIZE", inform, state_dir=state_dir, taken={})

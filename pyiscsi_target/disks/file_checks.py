@@ -98,10 +98,12 @@ def require_right_file(
             )
             raise SimilarFile(message, similar)
         if served is not None:
+            option = "use `serve --create-missing`, or " if disk.size_bytes else ""
             message = (
                 f"{image}: no such file; this disk has been served before, so it is not recreated:"
                 " mount its file system, correct `path` if the file was moved, or restore it from a"
-                f" backup; for a new, empty disk, run: {_create_command(image, disk, served)}"
+                f" backup; for a new, empty disk, {option}run:"
+                f" {_create_command(image, disk, served)}"
             )
             raise StorageError(StorageFault.MISSING, message)
         if disk.size_bytes is None and disk.differencing_of is None:

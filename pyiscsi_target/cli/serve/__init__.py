@@ -14,6 +14,7 @@ from ...util.files import remove
 from ..common.config_file import ReadablePath, config_option, environment_config, given_config
 from ..common.container import record_state_dir, volume
 from ..common.options import DISK_SIZE, WEB, allow_option, portal_option
+from .create_missing import replace_deleted_images
 from .images import Options, config_for, default_or_empty_config, set_up_empty_volume
 from .server import ServerOptions, Supervisor, run_server
 
@@ -97,6 +98,8 @@ def serve(
         with contextlib.suppress(OSError):  # writing the file will then fail too, and be reported
             remove(ready)  # left behind by a killed server
     config = _config(paths, Options(size_bytes, allow, portals, web))
+    if size_bytes is not None and not create_missing:
+        replace_deleted_images(config, size_bytes)
     if volume() is not None:
         record_state_dir(load_config(config).server.state_dir)
     options = ServerOptions(log_format, ready, allow_faults, create_missing, require_disks)

@@ -1,4 +1,4 @@
-"""`serve --create-missing`: replaces missing images with empty ones.
+"""Replaces missing images with empty ones, for `serve --create-missing` and `serve --size`.
 
 By default, a disk whose image is missing is unavailable. Its file system may not be mounted, or the
 image may have been moved by mistake, and initiators must not find an empty disk in its place.
@@ -8,9 +8,13 @@ import logging
 import os
 from pathlib import Path
 
+from ...admin.actions.disks.deleted_images import renew_deleted, was_deleted
+from ...config.editing.edit import edit_config, exact_size
+from ...config.load import load_config
 from ...config.model import Config
 from ...disks.identity.document import load_records
 from ...disks.identity.identities import forget_sizes
+from ...disks.identity.images import KnownDisks
 from ...log import log_event
 from ...state.store import StateReader
 from ...storage.base import ImageKind
@@ -20,8 +24,27 @@ from ...storage.open import require_creatable
 from ...storage.schemes import image_path
 from ...util.permissions import make_directories_for
 from ...util.similar_names import SimilarNames
+from ..common.backup_guard import reject_original
+from ..common.output import inform
 
 _log = logging.getLogger(__name__)
+
+
+def replace_deleted_images(file: Path, size_bytes: int) -> None:
+    """Turn the disks whose images were deleted from the config's directory into new, empty ones.
+
+    An image in another directory may be on a drive that is not mounted. Raises ExpectedError.
+    """
+    config = load_config(file)
+    known = KnownDisks(config.server.state_dir)
+    for name, disk in config.disks.items():
+        is_local = Path(disk.path).parent.resolve() == file.parent.resolve()
+        is_plain = disk.is_in_target_snapshots and disk.differencing_of is None
+        if is_local and is_plain and was_deleted(name, disk.path, known):
+            reject_original(file)
+            with edit_config(file) as edit:
+                edit.document["disks"][name]["size"] = exact_size(size_bytes)
+                renew_deleted(edit.write(), [name], inform)
 
 
 def create_missing_images(config: Config, base_dir: Path) -> None:

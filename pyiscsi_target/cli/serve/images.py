@@ -12,7 +12,7 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -20,9 +20,9 @@ from pathlib import Path
 import click
 
 from ...admin.actions.configs import listed
+from ...admin.actions.disks.deleted_images import renew_deleted
 from ...admin.actions.disks.luns import free_lun
-from ...admin.actions.disks.new_disk import unused_name
-from ...admin.actions.disks.previous_settings import with_previous_settings
+from ...admin.actions.disks.previous_settings import new_disks
 from ...admin.actions.inventory import named_initiators
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
@@ -30,7 +30,6 @@ from ...admin.control.config_detection import configs_with, disks_by_file, serve
 from ...admin.control.names import DEFAULT_AUTHORITY
 from ...config.editing.access_edits import entries_of
 from ...config.editing.create import (
-    NewDisk,
     create_appliance_config,
     create_config,
     create_empty_config,
@@ -38,9 +37,8 @@ from ...config.editing.create import (
 )
 from ...config.editing.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
 from ...config.load import ConfigError, config_error, load_config
-from ...config.model import Config, DiskConfig, InitiatorRule
+from ...config.model import Config, InitiatorRule
 from ...config.values import User, parse_endpoint
-from ...disks.identity.images import KnownDisks
 from ...iscsi.constants import ISCSI_PORT
 from ...linux.socket_owner import in_user_namespace
 from ...server.local_addresses import in_container
@@ -175,7 +173,9 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
             " client look local; specify each initiator's name, address or network, such as"
             " --allow 192.168.1.0/24"
         )
-    disks = _new_disks(path, images, options, {}, state_dir_for(path.absolute()))
+    sized = [(image, options.size_bytes) for image in images]
+    state_dir = state_dir_for(path.absolute())
+    disks = new_disks(sized, path, "--size", inform, state_dir=state_dir, taken={})
     create_config(
         path,
         _target_name(path.stem),
@@ -184,35 +184,10 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
         portals=options.portals,
         web=options.web,
     )
+    renew_deleted(load_config(path), disks, inform)
     inform(
         logging.INFO, f"Created {path}. It will be reused for these images, and you can edit it."
     )
-
-
-def _new_disks(
-    path: Path,
-    images: Sequence[Path],
-    options: Options,
-    taken: Mapping[str, DiskConfig],
-    state_dir: Path,
-) -> dict[str, NewDisk]:
-    """Return the entries to add to the config at `path`, by disk name."""
-    known = KnownDisks(state_dir)
-    disks: dict[str, NewDisk] = {}
-    for image in images:
-        rename = f"stop the server and rename it to {{}} in {path}"
-        name = unused_name(image, {*taken, *disks}, known, rename, inform)
-        disks[name] = with_previous_settings(
-            name,
-            image,
-            options.size_bytes,
-            path,
-            "--size",
-            inform,
-            known=known,
-            disks=taken.values(),
-        )
-    return disks
 
 
 def _require_config_directory(images: Sequence[Path]) -> None:
@@ -266,7 +241,9 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
         raise config_error(
             path, ("targets",), f"must have exactly one target; to add the image, run: {command}"
         )
-    disks = _new_disks(path, new, options, config.disks, config.server.state_dir)
+    sized = [(image, options.size_bytes) for image in new]
+    state_dir = config.server.state_dir
+    disks = new_disks(sized, path, "--size", inform, state_dir=state_dir, taken=config.disks)
     if disks or options.portals or options.web is not None:
         with edit_config(path) as edit:
             _set_addresses(edit, options)
@@ -283,7 +260,7 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
                     other_keys=disk.other_keys,
                 )
                 add_lun(edit.document, target, lun, name)
-            edit.write()
+            renew_deleted(edit.write(), disks, inform)
 
 
 def _with_lun(config: Config, target: str, lun: int, disk: str) -> Config:

@@ -109,6 +109,14 @@ class KnownDisks:
         names = [name for name, record in self._disks.items() if _is_same(record.last_image, now)]
         return names or self._name_without_image(image)
 
+    def was_standalone_at(self, name: str, image: Path) -> bool:
+        """Return whether a disk was last a file at this path, with only snapshots as parents."""
+        record = self._disks.get(name)
+        if record is None or not record.was_served or record.parents:
+            return False
+        now = describe_image(resolve_path(str(image), Path.cwd()), self.state_dir)
+        return has_same_path(record.last_image, now) and not record.last_image.is_block_device
+
     def records_of(self, image: Path) -> list[IdentityRecord]:
         """Return the records of the disks that were served from this image. Blocking."""
         return [self._disks[name] for name in self.names_of(image)]

@@ -1,5 +1,6 @@
 """Deletes the image of a detached disk, if nothing else can depend on it."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -7,6 +8,7 @@ from pydantic import Field
 
 from ....config.model import Config
 from ....config.values import format_size
+from ....disks.identity.known_images import former_images, records_of
 from ....server.reload.change import Predicate, Subject
 from ....storage.file.allocation import space_used
 from ....storage.file.file_mark import file_mark
@@ -15,7 +17,7 @@ from ....storage.file.new_file import remove_leftovers
 from ....storage.images.snapshots import list_snapshots, remove_snapshot_leftovers
 from ....storage.vhdx.journal.file import discard_journal
 from ....util.durability import sync_directory
-from ....util.errors import ErrorKind, UsageError
+from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ....util.files import remove
 from ....util.os_errors import reason
 from ...control import ControlError
@@ -85,6 +87,11 @@ class DeleteImage(Action):
                 sync_directory(path.parent)
             except OSError as error:
                 raise ControlError(f"{path}: {reason(error)}") from error
+            # Once the lab has moved, the deleted image would appear to be on an unplugged drive.
+            with suppress(ExpectedError):  # the parents then stay protected, which is safe
+                former = former_images(edit.config, records_of(edit.config))
+                if any(image.name == self.name and image.parents for image in former):
+                    context.ask(edit.config, "give_up_image", disk=self.name)
         report_event(edit.config.server.state_dir, "image_deleted", name=self.name, path=str(path))
         return Outcome((f'Deleted {path}, the image of disk "{self.name}".',), result=facts)
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ....config.editing.create import NewDisk
-from ....config.editing.edit import inline_text
+from ....config.editing.create import NewDisk, fresh_name
+from ....config.editing.edit import disk_name, inline_text
 from ....config.model import DiskConfig
 from ....config.tables.fields import LoadContext, Trait, keys_with
 from ....disks.identity.detached import recorded_images
@@ -24,7 +24,8 @@ from ....storage.directories import folders_of
 from ....storage.images.orphans import identity, parents_of
 from ..configs import relative_path
 from ..context import Inform
-from .new_disk import new_disk
+from .deleted_images import was_deleted
+from .new_disk import new_disk, unused_name
 
 
 def previous_settings(
@@ -56,37 +57,48 @@ def previous_settings(
     return settings
 
 
-def with_previous_settings(
-    name: str,
-    image: Path,
-    size_bytes: int | None,
+def new_disks(
+    images: Iterable[tuple[Path, int | None]],
     file: Path,
     size_option: str,
     inform: Inform,
     *,
-    known: KnownDisks,
-    disks: Collection[DiskConfig] = (),
-) -> NewDisk:
-    """Like `new_disk`, but if the image is that of a detached disk, its settings return."""
-    keys = previous_settings(name, image, file, known, disks)
-    parent = keys.get("differencing_of")
-    new = new_disk(
-        image,
-        size_bytes,
-        file,
-        size_option,
-        inform,
-        state_dir=known.state_dir,
-        parent_folders=folders_of(file.parent / parent) if parent else (),
-        ignore_children=bool(keys.get("read_only") or keys.get("discard_on_exit")),
-    )
-    block_size = keys.pop("block_size", new.block_size)
-    table = {"path": new.path, "block_size": block_size, **keys}
-    for key in outdated_keys(table, keys, image, file, inform):
-        del keys[key]
-    if keys:
-        inform(logging.INFO, f'Disk "{name}" has its previous settings again: {inline_text(keys)}')
-    return replace(new, block_size=block_size, other_keys=keys)
+    state_dir: Path,
+    taken: Mapping[str, DiskConfig],
+) -> dict[str, NewDisk]:
+    """Return the entries to add to the config `file`, by name, for images and their sizes.
+
+    `taken` has the config's disks. Once the entries are saved, pass them to `renew_deleted`.
+    """
+    known = KnownDisks(state_dir)
+    rename = f"rename it to {{}} in {file} while the server is stopped"
+    entries: dict[str, NewDisk] = {}
+    for image, size_bytes in images:
+        name = fresh_name(disk_name(image), {*taken, *entries})
+        keys = {}
+        if not was_deleted(name, str(image), known):
+            name = unused_name(image, {*taken, *entries}, known, rename, inform)
+            keys = previous_settings(name, image, file, known, taken.values())
+        parent = keys.get("differencing_of")
+        new = new_disk(
+            image,
+            size_bytes,
+            file,
+            size_option,
+            inform,
+            state_dir=state_dir,
+            parent_folders=folders_of(file.parent / parent) if parent else (),
+            ignore_children=bool(keys.get("read_only") or keys.get("discard_on_exit")),
+        )
+        block_size = keys.pop("block_size", new.block_size)
+        table = {"path": new.path, "block_size": block_size, **keys}
+        for key in outdated_keys(table, keys, image, file, inform):
+            del keys[key]
+        if keys:
+            text = f'Disk "{name}" has its previous settings again: {inline_text(keys)}'
+            inform(logging.INFO, text)
+        entries[name] = replace(new, block_size=block_size, other_keys=keys)
+    return entries
 
 
 def outdated_keys(
