@@ -652,7 +652,7 @@ async def test_server_that_will_not_run_never_opens_its_port(tmp_path, monkeypat
     bound = []
     monkeypatch.setattr(portal, "bind", lambda *arguments, **options: bound.append(arguments))
     if cause == "state":
-        monkeypatch.setattr(reloader, "remember_luns", fail)
+        monkeypatch.setattr(reloader, "number_ports", fail)
     disks = {"disk": {"path": "missing.img"}} if cause == "disk" else None
     app = Application(config_of(tmp_path, disks=disks), tmp_path)
     if cause == "signal":

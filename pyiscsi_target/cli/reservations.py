@@ -47,7 +47,8 @@ from .common.results import result_as_json
     metavar="DISK|INITIATOR",
     shell_complete=completion.disks,
     help="For a DISK whose stored reservations are damaged, serve it without reservations, so that"
-    " every allowed initiator can write to it. For a stale INITIATOR, let it write again.",
+    " every allowed initiator can write to it. For a stale INITIATOR, let it write again. An"
+    " INITIATOR without sessions is also retired until its next login.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation with --clear-lost.")
 @dry_run_option
@@ -103,9 +104,9 @@ def reservations(
 
 
 def _clear_lost_action(config: Config, name: str) -> ClearLostWrites | ClearLostReservations:
-    """Return the action for a stale host if `name` is one, or else that for a disk."""
+    """Return the action for a host if `name` is one, or else that for a disk."""
     writes = ClearLostWrites.model_construct(initiator=name)
-    if name and name not in config.disks and writes.stale_host(config):
+    if name and name not in config.disks and writes.host(config):
         return writes
     return ClearLostReservations.model_construct(disk=name)
 

@@ -176,8 +176,9 @@ def _luns(path: KeyPath, target: TargetConfig) -> Iterator[Message]:
         if luns and 0 not in luns:
             yield (
                 where,
-                "has no LUN 0, which Windows needs but Linux does not; add a disk as LUN 0 for"
-                " Windows, but do not renumber LUNs that are in use",
+                "has no LUN 0, so iPXE, the open-source initiator for macOS and URLs that end in /0"
+                " fail, and Windows is untested; add a disk as LUN 0, but do not renumber LUNs that"
+                " are in use",
             )
         if not luns and (where != (*path, "luns") or needs_default):
             yield where, Unfinished("is empty, so these initiators see no disks; add LUNs")

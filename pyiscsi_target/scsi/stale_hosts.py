@@ -7,7 +7,8 @@ therefore fail with DATA PROTECT, until it starts afresh.
 
 A host that boots reads the partition table before it writes, and one that only reconnects does not.
 That read ends its staleness, but only in a session that can be a fresh start
-(`fresh_start_commands`). With open-iscsi, the login itself can show one (`is_fresh_login`).
+(`fresh_start_commands`). With open-iscsi, the login itself can show one (`is_fresh_login`). A
+host that only adds a path logs in the same way, so it is stale again if an older session responds.
 
 A server that was recovered from a backup does not know which hosts had its disks. During such a
 disk's *recovery period*, every host is therefore stale when it first gets the disk.
@@ -75,6 +76,8 @@ class StaleHosts:
         "has_page_cache",
         "is_replacing",
         "known",
+        "older_addresses",
+        "older_sessions",
         "on_change",
         "recorded_writers",
         "recovery_ends_s",
@@ -88,6 +91,9 @@ class StaleHosts:
         self.on_change = on_change  # called when there is something new to store
         self.causes: dict[str, Cause] = {}  # of the stale hosts
         self.refused: set[str] = set()  # the stale hosts that have had a command refused
+        # The sessions that predate a fresh login, each with the cause that the login has cleared
+        self.older_sessions: dict[Nexus, Cause] = {}
+        self.older_addresses: dict[str, str] = {}  # by stale host, where such a session responded
         self.recovery_ends_s = 0.0  # the time at which the recovery period ends, or 0 without one
         self.known: list[str] = []  # the hosts that have got the disk in that period, oldest first
         self.has_page_cache = False  # whether the disk can lose writes, and so has writers
@@ -163,11 +169,13 @@ class StaleHosts:
         for host in self.causes.keys() & hosts:
             del self.causes[host]
             self.refused.discard(host)
+            self.older_addresses.pop(host, None)
             self.on_change()
 
     def clear_all(self) -> None:
         """Let every host write again, because each returns to a state that matches the disk."""
         self.clear([*self.causes])
+        self.older_sessions.clear()
         self.set_recovery_end(0)
         self.is_replacing = False
 

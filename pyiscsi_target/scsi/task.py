@@ -151,6 +151,7 @@ class Nexus:
         "limit",
         "lost_luns",
         "luns",
+        "on_data",
         "relative_target_port",
         "target_port_name",
         "transport",
@@ -186,6 +187,8 @@ class Nexus:
         self.is_validator = False
         # The commands that end a host's staleness in this session (`stale_hosts`)
         self.fresh_start_commands: frozenset[tuple[int, int]] = frozenset()
+        # Called with the initiator's address when data arrives, before that data is handled
+        self.on_data: Callable[[str], None] | None = None
 
     @property
     def is_live_host(self) -> bool:

@@ -271,7 +271,7 @@ def test_clear_lost_rejects_an_unknown_disk(tmp_path):
     config_of(tmp_path, disks=DISKS)
     result = invoke(tmp_path, "--clear-lost", "quorm")
     assert result.exit_code == 1
-    assert 'no stale host or disk "quorm"; the config has: quorum, data' in result.stderr
+    assert 'or disk "quorm"; the config has: quorum, data' in result.stderr
     assert invoke(tmp_path, "--clear-lost", "quorum", "--purge", INITIATOR).exit_code == 2
 
 

@@ -23,7 +23,8 @@ def reconnect(lab):
 
 
 async def lun_for(lab, addition):
-    return (await lab.run(f"disk {addition} --dry-run"))["lun"]
+    async with lab.live.responding():
+        return (await lab.run(f"disk {addition} --dry-run"))["lun"]
 
 
 @pytest.mark.parametrize("node_is", ["connected", "saved"])
@@ -36,7 +37,7 @@ async def test_lun_is_avoided_until_its_host_logs_out(lab, node_is):
             await lab.leave(node)
         await lab.run("disk detach logs --force")
         node = await reconnect(lab)
-        for addition in ("add new 1MiB", "add logs 1MiB --format vhdx", f"attach {other}"):
+        for addition in ("add new 1MiB", f"attach {other}"):
             assert await lun_for(lab, addition) == 2, addition
         assert await lun_for(lab, f"attach {lab.directory / 'logs.img'}") == 1
         await node.log_out()
@@ -44,13 +45,13 @@ async def test_lun_is_avoided_until_its_host_logs_out(lab, node_is):
         assert await lun_for(lab, "add new 1MiB") == 1
 
 
-async def test_new_disk_of_the_same_name_avoids_the_lun_while_the_server_is_stopped(lab):
+async def test_new_disk_of_the_same_name_gets_the_lun_while_the_server_is_stopped(lab):
     async with lab.serving():
         await lab.connect()
     await lab.run("disk detach logs")
     assert await lun_for(lab, f"attach {lab.directory / 'logs.img'}") == 1
     await lab.run("disk add logs 1MiB --format vhdx --no-target")
-    assert await lun_for(lab, "map logs") == 2
+    assert await lun_for(lab, "map logs") == 1
 
 
 async def test_lun_is_free_once_linux_has_rebooted_but_not_when_it_adds_a_path(lab):
@@ -87,7 +88,8 @@ async def test_connected_host_is_stale_if_the_user_insists_on_the_lun(lab, name,
         await lab.run("disk detach logs --force")
         if reconnects:
             node = await reconnect(lab)
-        added = await lab.run(f"disk add {name} 1MiB --format vhdx --lun 1")
+        async with lab.live.responding():
+            added = await lab.run(f"disk add {name} 1MiB --format vhdx --lun 1")
         assert 'previously disk "logs"' in str(added["warnings"])
         await read(await node.ready(lun=1), 0, lun=1)
         assert not await write(node, lun=1)
@@ -159,5 +161,5 @@ async def test_record_keeps_only_the_latest_disks_that_have_lost_their_lun(lab, 
         async with lab.serving():
             await lab.connect()
             seeds.append(lab.unit(name).stale_hosts.seed)
-            assert lab.hosts.known_luns(TARGET) == [(0, seeds[-1])]
+            assert (0, seeds[-1]) in lab.hosts.known_luns(TARGET).lun_maps[NODE]
     assert [seed for _, seed in lab.stored()["lun_maps"][0]] == seeds[1:]

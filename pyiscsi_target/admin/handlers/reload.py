@@ -103,6 +103,8 @@ async def _decide(
     else:
         reloader, config = requested, wanted
         may_block = request.offers_force and not request.force
+    if config.targets != running.targets and not request.force:
+        await reloader.ping_remapped(config)
     plan = reloader.plan(config)
     disk_plan = reloader.plan_disks(config, force=request.force)
     if plan.discarded and request.candidate and not request.force:

@@ -299,7 +299,7 @@ class ServerStatus:
             "has_disc": unit.why_not_ready() is None if disk.config.cdrom else None,
             "locked_by": sorted({nexus.initiator_name for nexus in unit.prevented_by}),
             "write_cache": unit.mode.write_cache_enabled,
-            "stale_hosts": sorted(unit.stale_hosts.causes),
+            "stale_hosts": sorted(unit.stale_hosts.causes.keys() - self._disks.hosts.retired),
             "write_cache_off_by": sorted(unit.mode.cache_off_by),
             "io_route": route.name,
             "io_fallbacks": [*route.fallbacks],

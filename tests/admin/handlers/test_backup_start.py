@@ -128,9 +128,9 @@ async def test_only_a_damaged_document_that_it_stores_stops_a_backup(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         for name in LOCAL_DOCUMENTS:
             zero(name)
-        assert "luns" in (await start_backup(live))["state"]
-        zero("luns")
-        with pytest.raises(ControlError, match='"luns" cannot be read'):
+        assert "portals" in (await start_backup(live))["state"]
+        zero("portals")
+        with pytest.raises(ControlError, match='"portals" cannot be read'):
             await start_backup(live)
 
 

@@ -263,10 +263,11 @@ async def test_disk_that_no_host_has_used_is_detached_without_force(config, tmp_
         refused = await run("detach", "c")
         assert "disks.c: " in refused.stderr
         assert (await run("detach", "c", "--force")).exit_code == 0
-        assert "as LUN 2" in (await run("attach", "d", "--size", "1M")).stdout
-        refused = await run("attach", "e", "--size", "1M", "--lun", "1")
-        assert "use another LUN" in refused.stderr
-        assert "as LUN 1" in (await run("attach", "c")).stdout
+        async with live.responding():
+            assert "as LUN 2" in (await run("attach", "d", "--size", "1M")).stdout
+            refused = await run("attach", "e", "--size", "1M", "--lun", "1")
+            assert "use another LUN" in refused.stderr
+            assert "as LUN 1" in (await run("attach", "c")).stdout
         assert (
             "would be removed" in (await run("detach", "c")).stderr
         )  # the host has used this disk before

@@ -117,7 +117,8 @@ async def test_reusing_a_lun_for_another_disk_needs_force(tmp_path):
         r2t = await peer.r2t()
         without, other = ({TARGET: {"luns": luns}} for luns in ({0: "a"}, {0: "a", 1: "c"}))
         assert (await reload(live, tmp_path, disks=disks, targets=without))["applied"]
-        (harm,) = (await reload(live, tmp_path, disks=disks, targets=other))["harmful"]
+        async with live.responding():
+            (harm,) = (await reload(live, tmp_path, disks=disks, targets=other))["harmful"]
         assert INITIATOR in harm["message"]
         await peer.send(peer.data_out(r2t, bytes([7]) * MIB))
         assert (await peer.finish(late)).status

@@ -215,7 +215,7 @@ async def test_copied_lab_reports_its_renamed_disk_but_not_a_known_or_a_new_one(
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize("document", ["luns", "place", "identities", "portals", "target-ports"])
+@pytest.mark.parametrize("document", ["portals", "place", "identities", "target-ports"])
 async def test_check_fails_only_for_a_damaged_document_that_prevents_the_start(lab, document):
     async with lab.serving():
         pass

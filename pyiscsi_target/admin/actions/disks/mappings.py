@@ -31,8 +31,9 @@ Lun = Annotated[
     Field(
         ge=0,
         le=MAX_LUN,
-        description="LUN of the disk.  [default: its previous or the next free LUN]",
+        description="LUN of the disk.  [default: its previous or the lowest free LUN]",
     ),
+    FormField("LUN", "Automatic"),
 ]
 OptionalTarget = Annotated[Target, FormField("Target", choices="optional targets")]
 NoTarget = Annotated[
@@ -123,7 +124,7 @@ class MapDisk(Action):
     action: Literal["map"] = "map"
     disk: Annotated[Disk, FormField("Disk", choices="unmapped disks")]
     target: Annotated[Target, FormField("Target", choices="other targets")] = None
-    lun: Annotated[Lun, FormField("LUN", "Its previous or the next free LUN")] = None
+    lun: Lun = None
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

@@ -96,15 +96,14 @@ async def test_disks_return_to_their_luns_while_no_node_is_connected(tmp_path):
 
 
 @pytest.mark.slow
-async def test_disk_that_has_had_several_luns_gets_the_lowest_with_a_warning(tmp_path):
-    file, targets = tmp_path / "config.toml", {TARGET: {"luns": {0: "a", 10: "b"}}}
+async def test_disk_that_has_had_several_luns_gets_the_latest(tmp_path):
+    file, targets = tmp_path / "config.toml", {TARGET: {"luns": {0: "a", 2: "b"}}}
     async with serving(config_of(tmp_path, disks=DISKS, targets=targets), tmp_path):
         await change(file, "disk", "unmap", "b")
-        await change(file, "disk", "map", "b", "--lun", 2)
+        await change(file, "disk", "map", "b", "--lun", 10)
         await change(file, "disk", "unmap", "b")
         mapped = await change(file, "disk", "map", "b")
-        assert mapped["lun"] == 2
-        assert "LUN 2 and LUN 10" in mapped["warnings"][0]
+        assert (mapped["lun"], mapped["warnings"]) == (10, [])
 
 
 @pytest.mark.slow
@@ -118,19 +117,18 @@ async def test_new_disk_gets_the_lowest_lun_with_a_warning_if_it_was_another_dis
         assert 'previously disk "a"' in added["warnings"][0]
 
 
-async def test_map_suggests_lun_0_only_for_a_disk_that_has_taken_a_former_name(tmp_path):
+async def test_former_lun_belongs_to_the_disk_and_not_to_its_name(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
         await change(file, "disk", "detach", "a")
         await change(file, "disk", "unmap", "b")
         returned = await change(file, "disk", "map", "b", "--dry-run")
         assert returned["lun"] == 1
-        assert "again as LUN 0" not in str(returned["warnings"])
 
         await change(file, "disk", "detach", "b")
         await change(file, "disk", "add", "b", "1MiB", "--no-target")
         namesake = await change(file, "disk", "map", "b", "--dry-run")
-        assert "again as LUN 0" in namesake["warnings"][0]
+        assert namesake["lun"] == 0
 
 
 @pytest.mark.slow
