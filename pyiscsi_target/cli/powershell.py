@@ -54,9 +54,9 @@ def _warnings() -> list[str]:
 
 
 def _pipe_encoding() -> str | None:
-    """Return the encoding in which PowerShell reads the output, if it is not Python's default.
+    """Return the encoding in which PowerShell reads the output, if it is not the usual one.
 
-    On Windows, PowerShell uses the console's code page, but Python uses the ANSI code page.
+    On Windows, PowerShell uses the console's code page, but other commands use the ANSI code page.
     """
     if sys.platform == "win32" and not sys.stdout.isatty():
         return os.device_encoding(2) or "oem"

@@ -4,9 +4,11 @@ import hashlib
 import json
 import os
 import shutil
+import subprocess
 import sys
 import zipfile
 from dataclasses import replace
+from functools import partial
 from importlib.metadata import distributions
 from pathlib import Path, PurePosixPath
 from urllib.request import urlopen
@@ -118,6 +120,19 @@ def test_launcher_passes_arguments_and_the_exit_status(windows, launcher, tmp_pa
     assert done.returncode == 0, done.stdout
     assert image.exists()
     assert run_inside(launcher, "--unknown-option").returncode == 2
+
+
+@pytest.mark.exhaustive
+def test_piped_output_is_in_the_ansi_code_page_even_in_utf8_mode(windows, tmp_path):
+    """The mode is the default from Python 3.15 on."""
+    image = tmp_path / "Büro 日.img"
+    command = [*windows.command, "-X", "utf8", "-m", "pyiscsi_target", "disk", "create"]
+    command += [windows.path(image), "--size", "1MiB"]
+    env = os.environ | windows.environment | {"PYTHONUTF8": ""}
+    run = partial(subprocess.run, command, env=env, input=b"", capture_output=True)
+    name = image.name.encode("cp1252", "backslashreplace")
+    assert name in run(check=True).stdout
+    assert name in run(check=False).stderr  # the image already exists
 
 
 @pytest.mark.exhaustive

@@ -11,6 +11,7 @@ import codecs
 import errno
 import io
 import json
+import locale
 import os
 import stat
 import sys
@@ -75,12 +76,28 @@ def _open_missing_streams() -> None:
             setattr(sys, name, stream)
 
 
+def _use_ansi_code_page() -> None:
+    """Encode redirected output in Windows' ANSI code page, unless the user has chosen otherwise.
+
+    Python's default is UTF-8, but PowerShell decodes a pipe with a code page.
+    """
+    variables = {} if sys.flags.ignore_environment else os.environ
+    chosen_encoding, _, _ = variables.get("PYTHONIOENCODING", "").partition(":")
+    if chosen_encoding or variables.get("PYTHONUTF8") == "1":
+        return
+    for stream in (sys.__stdout__, sys.__stderr__):
+        if stream is not None and not stream.isatty():  # a console takes any character
+            stream.reconfigure(encoding=locale.getencoding(), errors=stream.errors)
+
+
 def prepare_output() -> None:
     """Make redirected output behave on Windows as it does elsewhere.
 
     Characters that cannot be encoded are replaced, and a closed pipe ends the command silently.
     """
     _open_missing_streams()
+    if sys.platform == "win32":
+        _use_ansi_code_page()
     codecs.register_error("in_ascii", _in_ascii)
     out = sys.stdout
     if not isinstance(out, io.TextIOWrapper):

@@ -1,6 +1,8 @@
 """Tables on a terminal and in a pipe."""
 
 import io
+import os
+import subprocess
 import sys
 
 import pytest
@@ -57,6 +59,40 @@ def test_characters_missing_from_the_output_encoding_are_escaped(tmp_path):
     printed_text = run_tool([sys.executable, "-m", PROGRAM, "disk", "info", image], env=env).stdout
     assert r"\u6570\u636e.img" in printed_text
     assert "[####" in printed_text
+
+
+PRINT_LIKE_WINDOWS = """
+import locale, sys
+from pyiscsi_target.cli.common.output import echo, prepare_output
+
+locale.getencoding = lambda: "cp1252"
+platform, sys.platform = sys.platform, "win32"
+prepare_output()
+sys.platform = platform
+echo("\\xfc\\u65e5")
+echo("\\xfc\\u65e5", err=True)
+"""
+
+
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize(
+    ("options", "variables", "encoding"),
+    [
+        ((), {}, "cp1252"),
+        ((), {"PYTHONUTF8": "1"}, "utf-8"),
+        ((), {"PYTHONIOENCODING": "cp850"}, "cp850"),
+        ((), {"PYTHONIOENCODING": ":backslashreplace"}, "cp1252"),
+        (("-E",), {"PYTHONUTF8": "1"}, "cp1252"),
+    ],
+)
+def test_pipes_on_windows_use_the_ansi_code_page_unless_the_user_chooses(
+    options, variables, encoding
+):
+    command = [sys.executable, "-X", "utf8", *options, "-c", PRINT_LIKE_WINDOWS]
+    env = os.environ | {"PYTHONUTF8": "", "PYTHONIOENCODING": ""} | variables
+    done = subprocess.run(command, env=env, capture_output=True, check=True)
+    expected = "ü日".encode(encoding, "backslashreplace")
+    assert (done.stdout.strip(), done.stderr.strip()) == (expected, expected)
 
 
 @pytest.mark.slow
