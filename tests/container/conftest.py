@@ -34,7 +34,6 @@ def engine(tmp_path_factory):
     with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (directory / "built").exists():
-            buildah.create_base_images()
             buildah.build()
             (directory / "built").touch()
     return buildah

@@ -148,13 +148,17 @@ class Buildah:
     def _buildah(self, *arguments):
         return run_tool([*self._command, *arguments], timeout_s=TIMEOUT_S).stdout.strip()
 
-    def create_base_images(self):
-        """Provide the images that the Dockerfile starts from."""
-        dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
+    def _create_base_images(self, context):
+        """Provide the `python` images that a Dockerfile starts from, if any."""
+        dockerfile = (context / "Dockerfile").read_text(encoding="utf-8")
         tags = re.findall(r"^FROM python:(\S+)", dockerfile, re.MULTILINE)
+        if not tags:
+            return
+        (version,) = {tag.removesuffix("-slim") for tag in tags}
+        root = base_image(version)
         base = self._buildah("from", "scratch")
         try:
-            run_tool(["cp", "--archive", f"{base_image()}/.", self._buildah("mount", base)])
+            run_tool(["cp", "--archive", f"{root}/.", self._buildah("mount", base)])
             self._buildah("config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin", base)
             self._buildah("commit", "--format=docker", base, "localhost/base")
         finally:
@@ -162,6 +166,7 @@ class Buildah:
         self._buildah("tag", "localhost/base", *(f"docker.io/library/python:{tag}" for tag in tags))
 
     def build(self, context=ROOT, image=IMAGE):
+        self._create_base_images(context)
         # Only Docker's image format has HEALTHCHECK and ONBUILD.
         options = ["--format=docker", "--pull-never", "--jobs=2", "--network=host", self._runtime]
         options += [f"--volume={CERTIFICATES}:{CERTIFICATES}:ro", f"--tag={image}"]

@@ -3,14 +3,17 @@
 import json
 import os
 import signal
+from contextlib import ExitStack
 
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from tests.container.base_image import TIMEOUT_S
 from tests.container.engines import IMAGE
+from tests.releases.sources import clone_previous
 from tests.support.servers.shipped_configs import shipped_config
 from tests.support.system.process import run_tool
+from tests.support.system.qemu import writing
 
 pytestmark = [
     pytest.mark.external,
@@ -24,6 +27,16 @@ TARGET = "iqn.2026-11.lab.example:cluster"
 NODE = Initiator("iqn.2026-11.lab.example:node1", isid=bytes([0x40, 0, 1, 0x37, 0, 1]))
 KEY, TYPE = 0xA1, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 URL = f"iscsi://127.0.0.1/{TARGET}/0"
+
+
+@pytest.fixture(scope="module")
+def previous_image(engine, tmp_path_factory):
+    """The previous release's image. It is built before the test enters its private network."""
+    source = tmp_path_factory.mktemp("previous")
+    clone_previous(source)
+    image = f"{IMAGE}-previous"
+    engine.build(source, image)
+    return image
 
 
 def qemu_io(command):
@@ -75,6 +88,20 @@ async def test_an_empty_volume_becomes_a_server_whose_data_survives_a_restart(en
             assert not container.is_healthy()
             container.send_signal(signal.SIGCONT)
             assert container.stop() == 0
+
+
+@pytest.mark.exhaustive
+def test_the_previous_release_is_replaced_while_qemu_writes(engine, previous_image):
+    with engine.named_volume() as volume, ExitStack() as containers:
+        old = containers.enter_context(engine.run(volume, image=previous_image))
+        old.process.wait_for_line(READY, timeout_s=START_S)
+        old.execute("pyiscsi-target", "target", "add", TARGET, "--allow", "127.0.0.1")
+        old.execute("pyiscsi-target", "disk", "add", "data", "64MiB")
+        with writing(URL):
+            assert old.stop() == 0
+            new = containers.enter_context(engine.run(volume))
+            new.process.wait_for_line(READY, timeout_s=START_S)
+        assert new.is_healthy()
 
 
 @pytest.mark.exhaustive

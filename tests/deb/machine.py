@@ -15,7 +15,9 @@ from tests.support.system.process import run_tool, tool
 
 TIMEOUT_S = 600
 
-_PACKAGES = "acl,ca-certificates,dbus,exfat-fuse,exfatprogs,open-iscsi,python3,sudo,systemd-sysv"
+_PACKAGES = (
+    "acl,ca-certificates,dbus,exfat-fuse,exfatprogs,open-iscsi,python3,sudo,systemd-sysv,tzdata"
+)
 _ENVIRONMENT = ("PATH=/usr/sbin:/usr/bin", "LANG=C.UTF-8", "DEBIAN_FRONTEND=noninteractive")
 
 
@@ -24,6 +26,11 @@ class Machine:
     root: Path
     init_pid: int
     reboot: Callable[[], None] | None = None
+
+    @property
+    def in_network(self):
+        """The start of a command that runs one of our programs in the container's network."""
+        return ["nsenter", "--target", str(self.init_pid), "--net"]
 
     def command(self, script):
         enter = ("nsenter", "--target", str(self.init_pid), "--all", "env", "-i", *_ENVIRONMENT)

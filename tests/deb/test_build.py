@@ -6,7 +6,7 @@ import pytest
 from packaging.version import Version
 
 from scripts.bundling import BuildError
-from scripts.deb.package import FILES, SCRIPTS, debian_version
+from scripts.deb.package import FILES, SCRIPTS, _install_system_files, debian_version
 from tests.support.system.process import CONDA_TOOLS, run_tool
 
 VERSIONS = (
@@ -23,6 +23,15 @@ def test_dpkg_sorts_versions_as_python_does():
     assert debian_version("0.2.0") == "0.2.0"
     with pytest.raises(BuildError):
         debian_version("1!2.0")
+
+
+def test_man_page_and_changelog_have_the_highest_compression(tmp_path):
+    page = tmp_path / "usr/share/man/man1/pyiscsi-target.1"
+    page.parent.mkdir(parents=True)
+    page.write_text(".TH PYISCSI-TARGET 1\n")
+    _install_system_files(tmp_path, "1.0")
+    extra_flags = {file.name: file.read_bytes()[8] for file in tmp_path.rglob("*.gz")}
+    assert extra_flags == {"pyiscsi-target.1.gz": 2, "changelog.gz": 2}  # see XFL in RFC 1952
 
 
 @pytest.mark.slow

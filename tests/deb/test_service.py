@@ -8,11 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.system.qemu import writing
+
 pytestmark = [pytest.mark.exhaustive, pytest.mark.external, pytest.mark.timeout(1800)]
 
 HOME = "/var/lib/pyiscsi-target"
-NODE = "/usr/lib/pyiscsi-target/bin/python /node.py"
+PYTHON = "/usr/lib/pyiscsi-target/bin/python"
+NODE = f"{PYTHON} /node.py"
 OWN_UNIT = "/etc/systemd/system/pyiscsi-target.service"
+TARGET = "iqn.2026-01.example:lab"
+URL = f"iscsi://127.0.0.1/{TARGET}/0"
 PURGE = "apt-get purge --yes pyiscsi-target"
 
 
@@ -67,6 +72,35 @@ def test_upgrade_restarts_neither_a_ram_disk_nor_a_stopped_service(machine, pack
     assert machine.service("ActiveState") == "inactive"
     machine.install(packages[1])
     assert state(machine) == ("enabled", "active")
+
+
+@pytest.mark.parametrize("machine", ["bookworm", "trixie"], indirect=True)
+def test_previous_release_is_upgraded_while_qemu_writes(machine, packages, previous_package):
+    machine.install(previous_package)
+    machine.run(f"pyiscsi-target target add {TARGET} --allow 127.0.0.1")
+    machine.run("pyiscsi-target disk add data 64MiB")
+    pid = machine.service("MainPID")
+    with writing(URL, within=machine.in_network):
+        machine.install(packages[0])
+    assert machine.run(f"readlink /proc/{machine.service('MainPID')}/exe") == PYTHON
+    assert machine.service("MainPID") != pid
+    assert not re.search("Traceback|level=error", machine.run("journalctl -u pyiscsi-target"))
+    assert machine.run("dpkg --verify pyiscsi-target") == ""
+
+
+def test_previous_release_keeps_serving_a_ram_disk_until_it_is_restarted(
+    machine, packages, previous_package
+):
+    """The upgrade removes the libraries for that server's Python."""
+    machine.install(previous_package)
+    machine.run(f"pyiscsi-target target add {TARGET} --allow 127.0.0.1")
+    machine.run("pyiscsi-target disk attach ram: --size 64MiB --name scratch")
+    pid = machine.service("MainPID")
+    with writing(URL, within=machine.in_network):
+        assert '"scratch"' in machine.install(packages[0])
+    assert machine.service("MainPID") == pid
+    machine.run("pyiscsi-target health && systemctl restart pyiscsi-target")
+    assert not re.search("Traceback|level=error", machine.run("journalctl -u pyiscsi-target"))
 
 
 @pytest.mark.parametrize("loses_file", [False, True])
@@ -226,8 +260,7 @@ def test_generated_unit_serves_from_a_path_with_an_equals_sign(machine, packages
         "import sysconfig; from pyiscsi_target.cli import main;"
         " sysconfig.get_path = lambda name: '/opt/a=b'; main()"
     )
-    python = "/usr/lib/pyiscsi-target/bin/python"
-    machine.run(f'{python} -c "{generate}" systemd /srv/lab/config.toml >{OWN_UNIT}')
+    machine.run(f'{PYTHON} -c "{generate}" systemd /srv/lab/config.toml >{OWN_UNIT}')
     machine.run("systemctl daemon-reload && systemctl start pyiscsi-target")
     assert "/opt/a=b" in machine.service("ExecStart")
     machine.run("systemctl reload pyiscsi-target && journalctl --sync")

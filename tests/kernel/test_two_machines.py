@@ -1,8 +1,6 @@
 """DRBD mirrors a disk between two servers, as in the manual. One loses power during writes."""
 
 import asyncio
-import sys
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,12 +15,13 @@ from pyiscsi_target.client import (
     Session,
     discover,
 )
+from scripts.deb.runtime import runtime
 from tests.kernel.debian.image import make_disks
 from tests.kernel.debian.machines import NODES, node, switch
 from tests.kernel.guest import accelerator
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB, sparse_image
-from tests.support.system.process import run_tool
+from tests.support.system.process import tool
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -58,12 +57,12 @@ UNIT = "/etc/systemd/system/pyiscsi-target.service"
 
 def test_a_power_cut_loses_nothing(tmp_path):
     """Acknowledged writes, reservations and identifiers all survive."""
-    libraries = tmp_path / "libraries"
-    install_libraries(libraries)
+    tool("micromamba")
+    python = runtime("amd64") / "prefix"
     disks = tmp_path / "disks"
     disks.mkdir()
     scenario, package = Path(__file__).parent / "two_machines", ROOT / "pyiscsi_target"
-    make_disks(disks, scenario, ("drbd-utils", "python3"), EXAMPLE, libraries, package)
+    make_disks(disks, scenario, ("drbd-utils", "libffi8"), EXAMPLE, python, package)
     how = accelerator(disks / "kernel")
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
         port = stack.enter_context(switch(tmp_path, 3260, cards=2))
@@ -82,14 +81,6 @@ def test_a_power_cut_loses_nothing(tmp_path):
             guest.run(f"cat > {UNIT} <<'END'\n{unit}\nEND\nsystemctl daemon-reload")
         first.run("/root/by-hand start")
         asyncio.run(cut_power(Portal("127.0.0.1", port), first, second))
-
-
-def install_libraries(folder):
-    """Install the program's dependencies for Debian's Python."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    command = [sys.executable, "-m", "pip", "install", "--quiet", "--target", folder]
-    platform = ["--platform", "manylinux2014_x86_64", "--python-version", "3.11"]
-    run_tool([*command, *platform, "--only-binary=:all:", *project["dependencies"]], timeout_s=600)
 
 
 async def cut_power(portal, first, second):

@@ -21,6 +21,7 @@ from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationTy
 from tests.releases.sources import build_previous
 from tests.support.servers.server import ROOT, TARGET, Setup
 from tests.support.system.process import run_tool
+from tests.support.system.qemu import writing
 from tests.windows.python import unpack
 from tests.windows.shell import commands, run_inside
 
@@ -255,13 +256,14 @@ def test_previous_release_is_upgraded_unless_it_has_the_only_copy_of_a_disk(
     old_version = result_of(windows, old, "install", *options)["version"]
     result_of(windows, old, "target", "add", TARGET, "--allow", "127.0.0.1")
     result_of(windows, old, "disk", "add", "data", "8MiB")
-    run_tool(["qemu-io", "-f", "raw", "-c", "write -P 0x5a 1M 1M", url])
+    run_tool(["qemu-io", "-f", "raw", "-c", "write -P 0x5a 5M 1M", url])
     if loses_file:
         next(data.rglob("data.vhdx")).unlink()
         (error,) = result_of(windows, new, "install", status=1)["errors"]
         assert "would lose data" in error
         assert result_of(windows, new, "status")["server"]["version"] == old_version
         result_of(windows, new, "disk", "rescue")
-    assert result_of(windows, new, "install")["previous_version"] == old_version
+    with writing(url):
+        assert result_of(windows, new, "install")["previous_version"] == old_version
     assert result_of(windows, new, "disk", "list")["running"]
-    run_tool(["qemu-io", "-r", "-f", "raw", "-c", "read -P 0x5a 1M 1M", url])
+    run_tool(["qemu-io", "-r", "-f", "raw", "-c", "read -P 0x5a 5M 1M", url])
