@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal, TypedDict
 
@@ -36,6 +37,7 @@ from ..monitoring.alerts.last_backups import (
     Results,
     backups_of,
     destinations_of,
+    load_job_errors,
     load_results,
     owners_of,
     running_lock,
@@ -348,14 +350,24 @@ def backup_report(
     """
     known = {} if config is None else known_destinations(config)
     folders = list(known) if folder is None else [folder]
+    job_errors = {} if config is None else _job_errors(config)
     destinations = []
     for destination in folders:
         results = known.get(destination, Results())
+        # A job can also fail before or after its backup.
+        results = replace(results, error=results.error or job_errors.get(destination))
         running = config is not None and is_locked(
             running_lock(config.server.state_dir, str(destination))
         )
         destinations.append(_destination(config, file, destination, results, running))
     return {"destinations": destinations}
+
+
+def _job_errors(config: Config) -> dict[Path, str | None]:
+    errors = load_job_errors(StateReader(config.server.state_dir))
+    return {
+        job.destination: errors.get(str(job.destination)) for job in config.backup_jobs.values()
+    }
 
 
 def _destination(
@@ -371,13 +383,13 @@ def _destination(
     names = {} if config is None else _current_names(config, backups)
     lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
     has_manifest = any(backup.manifest for backup in backups)
+    failure = INTERRUPTED if results.running and not running else results.error
+    errors = filter(None, (failure, results.damage, results.mismatch))
     return {
         "folder": str(folder),
         "format": remembered_format(backups) if has_manifest else None,
         "running": running or is_locked(lock),
-        "error": INTERRUPTED
-        if results.running and not running
-        else results.error or results.damage or results.mismatch,
+        "error": "; ".join(errors) or None,
         "last_success": iso_time(results.times_s[-1]) if results.times_s else None,
         "unavailable": unavailable,
         "backups": [_backup(backup, chains, groups, names) for backup in backups],

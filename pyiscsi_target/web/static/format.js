@@ -80,6 +80,14 @@ export function localTimes(text) {
   });
 }
 
+// Replace the names of backups, which are times in UTC, with the times that their rows show. Paths stay intact.
+export function localBackupNames(text) {
+  return text.replace(/(?<= )(\d{4}-\d\d-\d\dT\d\d)-(\d\d)-(\d\d)Z/g, (name, dayAndHour, minutes, seconds) => {
+    const parsed = Date.parse(`${dayAndHour}:${minutes}:${seconds}Z`);
+    return Number.isNaN(parsed) ? name : `the backup of ${dateTime(parsed)}`;
+  });
+}
+
 let zoneOfServer = "";
 
 export function setServerZone(name) {

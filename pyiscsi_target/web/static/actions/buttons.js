@@ -27,11 +27,11 @@ export function actionsFor(subject, { main, first, except = [], titles = {} } = 
   });
 }
 
-// `about`: the fields of the request that are already known. `label` and `title` override the form's.
+// `about`: the fields of the request that are already known. `label`, `title` and `verb` override the form's.
 // `subject` has the facts that the form's choices need. With `whyUnavailable`, the button is disabled.
-export function actionButton(action, about, { isMain = false, label, title, subject = {}, whyUnavailable } = {}) {
+export function actionButton(action, about, { isMain = false, label, title, verb, subject = {}, whyUnavailable } = {}) {
   const form = formOf(action);
-  return form ? button({ ...form, label: label ?? form.label, fixedTitle: title, whyUnavailable }, about, subject, isMain) : null;
+  return form ? button({ ...form, label: label ?? form.label, verb: verb ?? form.verb, fixedTitle: title, whyUnavailable }, about, subject, isMain) : null;
 }
 
 // `actions`: the remedies of an alert or an error. With `isWarning`, dismissing it needs no confirmation.
