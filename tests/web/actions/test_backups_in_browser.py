@@ -149,7 +149,9 @@ async def test_backups_of_a_removed_disk_are_explained_and_released(lab, browser
     async with open_page(browser, lab.url) as page:
         await go_to(page, "Backups")
         await expect(page.get_by_text('Kept for disk "old"')).to_be_visible()
-        await act(page, "Release")
+        await press(page, "Release")
+        await expect(page.get_by_role("dialog").locator("button.main")).to_have_text("Release")
+        await complete(page)
         await expect(page.get_by_text('Kept for disk "old"')).to_have_count(0)
     await asyncio.to_thread(lab.back_up, "--keep", 1)
     assert len(lab.backups()) == 1
@@ -221,3 +223,47 @@ async def test_name_of_a_destination_may_begin_with_a_digit(lab, browser):
         await act(page, "Schedule backups", {"Destination": str(lab.destination / "2027")})
         await act(page, "Run now")
         await expect(page.locator("tbody .badge").last).to_have_text("Verified")
+
+
+@pytest.mark.exhaustive
+async def test_preview_of_a_restore_notices_that_the_node_has_logged_out(lab, browser):
+    await asyncio.to_thread(lab.back_up)
+    async with open_page(browser, lab.url) as page:
+        dialog = page.get_by_role("dialog")
+        async with lab.session() as session:
+            await session.ready(0)
+            await go_to(page, "Backups")
+            await press(page, "Restore")
+            await press(dialog, "Continue")
+            await expect(dialog.locator(".complaint")).to_contain_text("in use")
+            await expect(dialog.locator("button.main")).to_be_disabled()
+        await expect(dialog.locator(".complaint")).to_have_count(0)
+        await complete(page)
+
+
+def back_up_with_damage(lab):
+    """Make a backup with a damaged image, and add a job that verifies every time."""
+    lab.write("data", 0, b"old." * 128)
+    lab.back_up("--format", "raw")
+    damage(next(lab.backups()[0].rglob("data.img")), b"old." * 128)
+    run("schedule", "add", lab.config, "nightly", lab.destination, "--verify", "always")
+
+
+@pytest.mark.exhaustive
+async def test_damage_and_a_failed_job_are_both_shown(lab, browser):
+    await asyncio.to_thread(back_up_with_damage, lab)
+    await asyncio.to_thread(run, "backups", "verify", lab.config, lab.destination, status=1)
+    async with open_page(browser, lab.url, timezone_id="Asia/Tokyo") as page:
+        await go_to(page, "Backups")
+        alerts = page.locator(".problems li")
+        created = await page.locator("tbody time").inner_text()
+        await expect(alerts).to_contain_text([f"the backup of {created}"])
+        lab.destination.rename(lab.directory / "elsewhere")
+        lab.destination.write_text("not a directory")
+        await asyncio.to_thread(run, "schedule", "run", lab.config, "nightly", status=1)
+        await expect(alerts).to_contain_text(['Backup job "nightly"', "are damaged"])
+        last_result = page.locator("p.problem").first
+        await expect(last_result).to_contain_text("found damage")
+        await expect(last_result).to_contain_text("directory")
+        await go_to(page, "Overview")
+        await expect(alerts).to_contain_text(['Backup job "nightly"', "are damaged"])

@@ -111,21 +111,39 @@ async def test_moved_image_is_attached_under_its_old_name(tmp_path, browser):
 
 
 @pytest.mark.exhaustive
-async def test_recovery_that_finds_damage_continues_with_the_older_backup(tmp_path, browser):
+@pytest.mark.parametrize("wait_s", [0, 100])
+async def test_recovery_that_finds_damage_continues_with_the_older_backup(
+    tmp_path, browser, wait_s
+):
     lab = await asyncio.to_thread(Loss, tmp_path)
+    image = lab.drives["a"] / "later.img"
+    image.write_bytes(NEW * 2048)
+    await asyncio.to_thread(run, "disk", "attach", image, "--config", lab.config)
+    await asyncio.to_thread(run, "target", "add", lab.config, "iqn.2026-11.lab.example:extra")
     lab.change("a", "b")
     await asyncio.to_thread(lab.back_up, "--full", "--format", "raw")
     newest = lab.backups()[-1]
     damage(next(newest.rglob("a.img")), NEW)
+    image.unlink()
     lose(lab, "a", "b")
     async with new_server(lab, browser) as page:
-        await respond_after(page, wait_s=0)
+        await respond_after(page, wait_s)
         await press(page, "Restore this server")
         dialog = page.get_by_role("dialog")
         await press(dialog, "Restore")
         await expect(dialog).to_contain_text("nothing was restored")
-        await press(dialog, "Try again")
+        await expect(dialog.get_by_role("alert")).to_contain_text('"One point in time"')
         await dialog.get_by_label("from different times").select_option("same-time")
         await press(dialog, "Continue")
+        for omitted in ('Disk "later" is left out', "extra is left out"):
+            await expect(dialog.get_by_text(omitted)).to_be_visible()
         await complete(page)
-    assert await asyncio.to_thread(lab.data) == lab.backed_up
+        assert [*lab.paths()] == ["a", "b"]
+
+        await go_to(page, "Backups")
+        await press(page.get_by_role("row").filter(has_text="Damaged"), "Restore")
+        await expect(dialog.get_by_role("checkbox", name="later")).to_be_checked()
+        await press(dialog, "Continue")
+        await press(dialog, "Restore alone")
+        await complete(page, {})
+    assert await asyncio.to_thread(lab.data) == {**lab.backed_up, "later": NEW * 2048}

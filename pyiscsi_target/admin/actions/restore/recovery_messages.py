@@ -11,7 +11,7 @@ from ....backup.restore.decision import Doubt, Evidence, Question, SourceDecisio
 from ....backup.restore.search import MAX_ENTRIES, Search
 from ....storage.snapshot_names import parse_snapshot_path
 from ....util import shell
-from ....util.times import local_datetime
+from ....util.times import local_datetime, time_in_message
 from ..configs import listed
 
 _MAX_SURVIVORS = 5  # the most surviving files that a question describes in full for one disk
@@ -47,6 +47,8 @@ class Vocabulary:
     directory: str
     newest: str
     same_time: str
+    restore: str
+    add_target: str
 
 
 COMMAND_LINE = Vocabulary(
@@ -57,6 +59,8 @@ COMMAND_LINE = Vocabulary(
     directory="use --directory {disk}=DIR",
     newest="--copies newest",
     same_time="--copies same-time",
+    restore="use `backups restore --alone`",
+    add_target="use `target add`, `allow` and `disk map`",
 )
 WEB_UI = Vocabulary(
     image='"Existing image"',
@@ -66,6 +70,8 @@ WEB_UI = Vocabulary(
     directory='select "Options"',
     newest='"The newest copy of each disk"',
     same_time='"One point in time"',
+    restore='select "Restore" next to that backup',
+    add_target='select "Create target", and then map its disks',
 )
 
 
@@ -202,6 +208,24 @@ def expiring_copy(disk: str, copy: Image) -> str:
     return (
         f'Disk "{disk}" has a newer copy, which retention will eventually delete:'
         f" {copy.backup.path}"
+    )
+
+
+def later_disk(words: Vocabulary, disk: str, copy: Image | None) -> str:
+    """Warn of a disk that the chosen point in time lacks. `copy` is its newest usable one."""
+    text = f'Disk "{disk}" is left out, because the backup from that point in time lacks it.'
+    if copy is None:
+        return f"{text} Only {words.newest} includes it."
+    return (
+        f"{text} It is in {copy.backup.path} ({time_in_message(copy.manifest.time_s)}), which"
+        f" retention will eventually delete. To add it afterwards, {words.restore}."
+    )
+
+
+def later_target(words: Vocabulary, target: str) -> str:
+    return (
+        f"Target {target} is left out, because the backup from that point in time lacks it. To add"
+        f" it afterwards, {words.add_target}."
     )
 
 

@@ -303,9 +303,17 @@ class Planner:
         plan = Plan(backup, SavedConfig.of(backup))
         copies = own_copies(backup, plan.saved.config, [backup])
         self._add_disks(plan, copies, dict.fromkeys(copies, Use.BACKUP), inspector)
-        for disk, copy in newest.copies.items():
-            if copy.backup.path.name > backup.path.name:
+        left_out = []
+        for disk, own in self._facts.copies.items():
+            copy = newest.copies.get(disk)
+            is_renamed = any(image.backup.path == backup.path for image in own)
+            if disk not in copies and not is_renamed:
+                left_out.append(messages.later_disk(self._words, disk, copy))
+            elif copy is not None and copy.backup.path.name > backup.path.name:
                 plan.notes.append(messages.expiring_copy(disk, copy))
+        later_targets = newest.saved.config.targets.keys() - plan.saved.config.targets.keys()
+        left_out += [messages.later_target(self._words, target) for target in sorted(later_targets)]
+        plan.notes[:0] = left_out  # the web UI collapses the last notes if there are many
         return plan
 
     def _most_complete(self, inspector: Inspector) -> Backup:

@@ -239,8 +239,16 @@ function requestPreview(error) {
     Object.assign(current, { preview, isPreviewForced: current.isForced, error, operation: null, title: titleOf(current.form, request) });
     if (current.form.isImmediate && !error && preview.id) apply();
     else show("preview");
-    if (isRestore(current.form)) refreshUntilAvailable(request, preview);
-  }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
+    refreshUntilAvailable(request, preview);
+  }, (why) => previewFailed(why, error));
+}
+
+// `error`: why the previous preview was not applied.
+function previewFailed(why, error) {
+  // A recovery that has found damage may now need a choice, which its form offers.
+  if (error && why !== error && current.form.action === "restore-server") backToForm(`${sentence(error)}\n${sentence(why)}`);
+  else if (error || !current.fields.length) fail(error ?? why);
+  else backToForm(why);
 }
 
 // Keep a restore unavailable if silent sessions have closed early, because their hosts may log in again.
