@@ -116,3 +116,31 @@ async def test_double_click_is_one_press_and_a_new_run_has_no_failover(tmp_path,
             await expect(page.get_by_text("this URL repeats the same run")).to_be_visible()
         process.send_signal(signal.SIGINT)
         assert process.wait() == 0
+
+
+@pytest.mark.exhaustive
+async def test_rejection_of_an_early_failure_clears_when_the_cluster_is_ready(tmp_path, browser):
+    small = {"width": 853, "height": 480}
+    with child(COMMAND, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
+        address = process.wait_for_line("http://.*")[0]
+        async with open_page(browser, address.partition("?")[0], viewport=small) as page:
+            await page.goto(address)
+            await press(page, "Take control")
+            power_off = page.get_by_role("button", name="Power off node")
+            disconnect = page.get_by_role("button", name="Disconnect the network")
+            message = page.locator("#messages")
+            await power_off.click()
+            await expect(disconnect).to_be_disabled()
+            await disconnect.dispatch_event("click")
+            await expect(message).to_contain_text("not ready")
+            await expect(disconnect).to_be_enabled()
+            await expect(message).to_be_empty()
+
+            await page.route("**/api/demo", lambda route: route.fulfill(status=503, body="busy"))
+            await disconnect.click()
+            await expect(message).to_contain_text("busy")
+            # The records advance with each status, none of which may clear this error.
+            record = page.locator(".player.owner p").last
+            for _ in range(2):
+                await expect(record).not_to_have_text(await record.inner_text())
+            await expect(message).to_contain_text("busy")

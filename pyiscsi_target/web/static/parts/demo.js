@@ -53,8 +53,9 @@ function buttons({ actions }, change) {
     });
   }
   return h("div.actions", actions.map(({ action, label, enabled }) => {
+    const isEnabledIn = ({ demo }) => demo?.actions.some((latest) => latest.action === action && latest.enabled);
     // A dimmed button is sent too, so that the server says why. A double click is one press.
-    const onclick = (event) => event.detail < 2 && change("POST", "api/demo", { action });
+    const onclick = (event) => event.detail < 2 && change("POST", "api/demo", { action }, isEnabledIn);
     return h("button", { key: action, name: action, "aria-disabled": !enabled && "true", onclick }, label);
   }));
 }
