@@ -65,6 +65,11 @@ async def test_each_reservation_change_has_its_own_sentence(tmp_path, browser):
                 await page.get_by_label("Search events").fill("failover")
                 await expect(page.locator("tbody")).not_to_contain_text("registered a key")
                 await expect(page.locator("tbody")).to_contain_text("failed over")
+                await page.get_by_label("Search events").fill("preempt")
+                await expect(page.locator("tbody tr")).to_contain_text(["removed the registration"])
+                await page.get_by_label("Search events").fill(NAMES[0])
+                for words in ("node1 registered a key", "failed over"):
+                    await expect(page.locator("tbody")).to_contain_text(words)
 
 
 async def test_failover_of_unknown_time_has_no_figure(tmp_path, browser):
@@ -105,3 +110,21 @@ async def test_successful_test_of_a_failed_webhook_shows_as_delivered(tmp_path, 
             config = tmp_path / "config.toml"
             listed = await succeeds("notification", "list", config)
             assert "failed" not in listed.output
+
+
+async def test_critical_alert_is_critical_among_the_events(tmp_path, browser):
+    with serving(SETUP, tmp_path) as server:
+        portal = Portal(*server.address)
+        async with (
+            Session.connect(portal, TARGET, Initiator(NAMES[0])) as owner,
+            Session.connect(portal, TARGET, Initiator(NAMES[1])) as other,
+            open_page(browser, admin_url(server, tmp_path)) as page,
+        ):
+            for key, session in enumerate((owner, other), 1):
+                await session.ready(0)
+                await Reservations(session, 0).register(key)
+            await Reservations(owner, 0).reserve(1, ReservationType.WRITE_EXCLUSIVE)
+            owner.drop()
+            await go_to(page, "Events")
+            alert = page.get_by_role("row").filter(has=page.get_by_text("problem", exact=True))
+            await expect(alert.locator(".badge")).to_contain_text(["Critical"], timeout=100_000)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from ...log import log_event
-from .alerts.alert import EARLIER_BACKUPS, KINDS, TRANSIENT_S, Alert, AlertKey
+from .alerts.alert import CRITICAL, EARLIER_BACKUPS, KINDS, TRANSIENT_S, Alert, AlertKey
 
 NO_NODE = "no node is connected"
 EASED = "only a warning remains"
@@ -136,6 +136,7 @@ def _log_beginning(alert: Alert) -> None:
         kind=alert.kind,
         disk=alert.disk,
         initiator=alert.initiator,
+        is_critical=alert.level == CRITICAL or None,
         reason=alert.text,
         hint=" ".join(filter(None, (alert.remedy, str(alert.command or "")))),
     )

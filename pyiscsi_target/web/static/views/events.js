@@ -10,14 +10,18 @@ import { wrappable } from "../wrapping.js";
 
 const LEVELS = { warning: ["warn", "Warning"], error: ["bad", "Error"], critical: ["bad", "Critical"] };
 const SYNONYMS = { takeover: "failover", failover: "failed over" }; // either term finds both events of a failover
+// The fields that a sentence may reword or shorten
+const SEARCHED = ["event", "action", "initiator", "initiators", "by", "removed", "holder", "from", "to", "target"];
 const COLUMNS = [
   { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
-  { title: "Level", style: "wide slim", cell: ({ level }) => badge(...(LEVELS[level] ?? ["", "Info"])) },
-  { title: "Message", cell: (event) => [h("span", { class: `level-${event.level}` }, describe(event)), event.origin && h("div.soft", originOf(event))] },
+  { title: "Level", style: "wide slim", cell: (event) => badge(...(LEVELS[levelOf(event)] ?? ["", "Info"])) },
+  { title: "Message", cell: (event) => [h("span", { class: `level-${levelOf(event)}` }, describe(event)), event.origin && h("div.soft", originOf(event))] },
   { title: "Event", style: "wider", cell: ({ event }) => h("code.soft", event) },
 ];
 
 let hidesInfo = false;
+
+const levelOf = ({ level, is_critical: isCritical }) => (isCritical ? "critical" : level);
 
 export function eventsView({ status }) {
   // The status has only the latest events. The server keeps more.
@@ -32,7 +36,7 @@ export function eventsView({ status }) {
     viewTitle("Events", { actions }),
     h("div.card", table("events", COLUMNS, events, {
       key: ({ number }) => number,
-      search: (event) => [describe(event), event.event, SYNONYMS[event.event], event.initiator, originOf(event)],
+      search: (event) => [describe(event), SYNONYMS[event.event], originOf(event), ...SEARCHED.map((field) => event[field]?.toString())],
       searchLabel: "Search events",
       empty: hidesInfo ? "No warnings or errors." : "No events.",
     })),
@@ -44,5 +48,5 @@ export function eventList(events) {
   if (!events.length) return h("p.soft", "No events.");
   return h("ol.events", events.map((event) => h("li", { key: event.number },
     h("time", { datetime: event.time }, clock(event.time)),
-    h("span", { class: `level-${event.level}` }, wrappable(describe(event))))).reverse());
+    h("span", { class: `level-${levelOf(event)}` }, wrappable(describe(event))))).reverse());
 }

@@ -87,7 +87,7 @@ async def test_alert_lists_both_addresses(tmp_path):
         (text,) = await shared_name_alerts(live)
         assert "127.0.0.2 and 127.0.0.3" in text
         (event,) = live.events("problem")
-        assert event["kind"] == "name_shared"
+        assert (event["kind"], event["is_critical"]) == ("name_shared", True)
         assert "initiatorname.iscsi" in event["hint"]
         assert "Set-InitiatorPort" in event["hint"]
 
