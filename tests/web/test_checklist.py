@@ -55,3 +55,15 @@ async def test_node_that_was_denied_before_its_target_existed_can_be_allowed(tmp
         await expect(alerts).to_have_count(0)
         async with Session.connect(portal, TARGET, Initiator(NODE)):
             pass
+
+
+@pytest.mark.exhaustive
+async def test_existing_chap_secret_can_be_entered(tmp_path, browser):
+    secret = "Xk3vQ9mTz7Lp2w"
+    async with empty_server(tmp_path, browser) as (_, page):
+        await submit(page, "Create target", {"Name": TARGET})
+        await expect(page.get_by_label("Secret")).to_be_visible()
+        await submit(page, "Enable CHAP", {"Secret": secret, "user name": "lab"})
+        await expect(page.locator(".setup")).to_contain_text("Nodes must authenticate")
+    (chap,) = load_config(tmp_path / "config.toml").targets[TARGET].chap
+    assert (chap.user, chap.secret.reveal()) == ("lab", secret.encode())

@@ -60,8 +60,14 @@ async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_pat
 
             await page.get_by_role("link", name="Account").click()
             fields = dict.fromkeys(("New_password", "Confirm_password"), NEW_PASSWORD)
-            await fill(page, "Change password", Current_password=PASSWORD, **fields)
+            for label, text in {"Current_password": PASSWORD, **fields}.items():
+                await page.get_by_label(label.replace("_", " ")).fill(text)
+            methods = []
+            page.on("request", lambda request: methods.append(request.method))
+            button = page.get_by_role("button", name="Change password")
+            await button.evaluate("button => { button.click(); button.click(); }")
             await expect(page.locator(".changed")).to_be_visible()
+            assert methods.count("POST") == 1
             assert not await accessibility_violations(page)
             await expect(other.locator("h1")).to_have_text("Sign in")
             await go_to(tab, "Disks")

@@ -66,6 +66,7 @@ export function passwordForm(key, submit, content, verb, ...buttons) {
   const { isBusy, error } = attempt.form === key ? attempt : {};
   const onsubmit = async (event) => {
     event.preventDefault();
+    if (attempt.form === key && attempt.isBusy) return; // the button is not disabled until the next frame
     const form = event.target;
     attempt = { form: key, isBusy: true };
     redraw();
