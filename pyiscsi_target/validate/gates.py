@@ -114,7 +114,7 @@ async def free_disk(cluster: Cluster) -> None:
     elif not cluster.may_be_registered and await _has_data(cluster):
         cluster.in_use = (
             "the disk contains data, and reservations would lock out any host that is using it; if"
-            " it is not in use, run again with --idle"
+            " it is not in use, use `validate --idle` on the command line"
         )
     if cluster.in_use:
         raise Skipped(cluster.in_use, prevented=True)
@@ -177,7 +177,9 @@ async def writes(cluster: Cluster) -> None:
     """
     await unprotected(cluster)
     if not cluster.options.allow_writes:
-        raise Skipped("this check writes to the disk; run again with --allow-writes")
+        raise Skipped(
+            "this check writes to the disk; use `validate --allow-writes` on the command line"
+        )
 
 
 async def thin_disk(cluster: Cluster) -> None:

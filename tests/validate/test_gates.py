@@ -206,7 +206,7 @@ async def test_an_empty_disk_needs_no_idle_option(live):
 async def test_writes_gate_needs_allow_writes(live, cluster):
     await gates.free_disk(cluster)
     assert cluster.scratch_before is None
-    with pytest.raises(Skipped, match="run again with --allow-writes") as skip:
+    with pytest.raises(Skipped, match="validate --allow-writes") as skip:
         await gates.writes(cluster)
     assert not skip.value.prevented, "it was the user's choice"
     await cluster.clean_up()

@@ -81,7 +81,7 @@ async def test_validation_passes_with_two_and_with_eight_nodes(live, count):
     missing = not_passed(report)
     assert missing.pop("odx")
     assert {seen for _, seen in missing.values()} == {
-        "this check writes to the disk; run again with --allow-writes"
+        "this check writes to the disk; use `validate --allow-writes` on the command line"
     }
     assert report.conclusion is Conclusion.READY
     assert [len(node.nexuses) for node in report.nodes] == [2, 2, *[1] * (count - 2)]

@@ -227,6 +227,8 @@ def _worded(
         return tuple(_rule_differences(terse, before, after))
     if display is None:
         return ()
+    if terse.key in ("alias", "description") and before is None:
+        return ()  # "None" would read like a previous text
     labelled = replace(terse, label=f'"{display.label}"')
     if has_entries or terse.key in SECRET_KEYS:
         return (labelled,)

@@ -309,3 +309,9 @@ async def test_new_iqn_is_one_change_with_its_settings_and_sessions(tmp_path):
     assert (change["action"], change["name"]) == ("changed", TARGET)
     assert (after["iqn"], after["description"]) == (iqn, "SQL")
     assert INITIATOR in change["sessions"][0]
+
+
+async def test_first_description_is_previewed_without_a_previous_one(tmp_path):
+    async with serving_web_api(tmp_path) as page:
+        preview = await page.preview("change-target", name=TARGET, description="SQL")
+    assert preview["changes"][0]["description"][1:] == ['The description will be set to "SQL"']

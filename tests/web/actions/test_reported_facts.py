@@ -125,3 +125,18 @@ async def test_command_that_makes_a_job_daily_has_the_day(tmp_path):
         await act(page, "add-backup-job", name="weekly", folder=folder, day=["sunday"])
         preview = await page.preview("change-backup-job", name="weekly", day=[])
         assert preview["command"].endswith("--day daily")
+
+
+@pytest.mark.slow
+async def test_restore_that_makes_a_host_stale_is_more_than_a_brief_confirmation(tmp_path):
+    about = {"disk": "data", "snapshot": "monday"}
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        await act(page, "snapshot", **about)
+        assert (await act(page, "restore", **about))["confirmation"]
+        peer = await page.live.log_in()
+        await peer.ready()
+        peer.close()
+        await page.live.until(lambda: not page.live.app.connections.open)
+        done = await act(page, "restore", **about, force=True)
+    assert "is stale" in done["text"]
+    assert not done["confirmation"]

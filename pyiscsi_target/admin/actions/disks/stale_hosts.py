@@ -11,6 +11,7 @@ from ...control import ControlError, ask
 from ...control.requests import describe_disks
 from ..configs import listed
 from ..context import ActionContext, Outcome
+from ..result_lines import NextStep
 
 
 def with_stale_hosts(
@@ -47,7 +48,8 @@ def with_stale_hosts(
         verb = "will be" if context.dry_run else "is"
         clauses.append(f"{who} {verb} stale, and cannot write until it restarts")
     if not context.dry_run:
-        return replace(outcome, lines=(*outcome.lines, *(f"{clause}." for clause in clauses)))
+        steps = [NextStep(f"{clause}.") for clause in clauses]
+        return replace(outcome, lines=(*outcome.lines, *steps))
     *others, last = outcome.changes
     return replace(outcome, changes=(*others, {**last, "sessions": [*last["sessions"], *clauses]}))
 

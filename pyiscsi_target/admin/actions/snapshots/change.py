@@ -91,7 +91,8 @@ class ChangeSnapshot(Action):
     def _differences(self, label: Json, *, is_named: bool) -> Iterator[Detail]:
         if is_named and self.description not in (None, label["description"]):
             after = f'"{self.description}"'
-            worded = Difference("description", f'"{label["description"] or ""}"', after)
+            before = f'"{label["description"]}"' if label["description"] else None
+            worded = Difference("description", before, after)
             yield Difference("description", after=after, worded=(worded,))
         if self.retention == "keep" and label["job"]:
             yield f'job "{label["job"]}" will not delete it'
