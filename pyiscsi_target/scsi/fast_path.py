@@ -18,7 +18,7 @@ from typing import Protocol, final
 from weakref import WeakSet
 
 from ..log import log_event
-from ..storage.base import Buffer, OnComplete, StorageError
+from ..storage.base import LARGE_WRITE_BYTES, Buffer, OnComplete, StorageError
 from .commands.read_write import FUA
 from .commands.table import COMMANDS
 from .device_server import failure, finish
@@ -176,7 +176,8 @@ class FastPath:
                         return None  # the slow path has the host recorded as a writer
                     durable = True
                 write_back = lu.tasks.write_back
-                if not (durable or write_back.has_room or write_back.is_exempt(length)):
+                may_wait = length >= LARGE_WRITE_BYTES or not write_back.has_room
+                if may_wait and not (durable or write_back.admits(length)):
                     return None  # the slow path queues the write
                 # A volatile store, such as a disk in memory, has nothing to sync.
                 must_wait = durable and not store.capabilities.volatile

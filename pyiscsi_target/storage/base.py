@@ -274,6 +274,7 @@ def deliver_completions(batches: Mapping[OnComplete, list[Completion]]) -> None:
 
 
 THREADS_PER_STORE = 8  # the number of blocking calls that run concurrently
+LARGE_WRITE_BYTES = 128 << 10  # a write of at least this length is bulk data, and not a commit
 # A query for at most this many extents gets only a few milliseconds of work.
 QUICK_EXTENTS = 8
 # The most extents per call of `copy_to`, so that its caller can stop in between.
@@ -306,6 +307,9 @@ class OpenFile(Protocol):
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes: ...
 
     def watch_dirty_data(self, watcher: DirtyWatcher) -> None: ...
+
+    def turn_bytes(self) -> int:
+        """Return the size of a turn while large writes take turns with commits, and otherwise 0."""
 
     async def flush(self) -> None: ...
 

@@ -16,6 +16,7 @@ next three groups, and RUNNING in the last. An abort ends every wait, except tha
       the initiator's rate limit   the limit's timer fires            rate_limits
       the disk's rate limit        the limit's timer fires            rate_limits
       room for write-back data     the previous batch is flushed      write_back
+      a turn for a large write     an earlier one has ended           write_back
 
     Is it blocked?
       a quiesce                    the quiesce ends                   task_set

@@ -26,6 +26,9 @@ PROBE_INTERVAL = 12  # in batches
 PAGE_BYTES, REGION_PAGES = 4096, 256
 _WHOLE_REGION = (1 << REGION_PAGES) - 1
 MIN_REGIONS, MIN_BYTES = 32, 8 << 20  # what any drive is assumed to write in `SYNC_S`
+# If commits hide a drive's fixed cost, each sync looks slow and the rates start over. Fewer runs
+# would then starve small writes. Flash writes this many in 2 s.
+MIN_RUNS = 8 * MIN_REGIONS
 # A cheap SSD can slow down to 35 MB/s without warning. Two such batches then take 30 s.
 MAX_BYTES = 512 << 20
 MAX_GROWTH = 16  # of the limits in one step, because a small batch says little about a drive
@@ -180,7 +183,7 @@ class DriveEstimate:
         target_s = self._target_s()
         self._max_bytes = min(round(self._bytes_per_s * target_s), MAX_BYTES)
         self._max_regions = round(self._regions_per_s * target_s)
-        self._max_runs = round(self._runs_per_s * target_s)
+        self._max_runs = max(round(self._runs_per_s * target_s), MIN_RUNS)
         if self.batch.is_probe:
             self._max_bytes = 1
         elif self.shortest_counted_bytes < SMALL_WRITE_BYTES and target_s == SYNC_S:

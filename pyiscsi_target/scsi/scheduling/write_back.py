@@ -4,17 +4,21 @@ The page cache accepts in seconds what a hard disk or a flash drive needs minute
 next flush could take longer than initiators wait. Dirty data is therefore counted in batches
 (`drive_estimate`). A full batch is flushed in the background. If the next one fills up before that
 flush has ended, the commands that can leave dirty data wait, as QUEUED tasks.
+
+While large writes take turns with commits (`storage.file.engine.large_writes`), only enough of them
+for two turns run. The others wait here too, so that a fence or a quiesce does not wait for them.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from time import monotonic
 
-from ...storage.base import DirtyWatcher
+from ...storage.base import LARGE_WRITE_BYTES, DirtyWatcher
 from ...storage.file.drives import Drive
 from ..task import Task, TaskAborted
 from .drive_estimate import Batch, DriveEstimate
-from .queue_slots import RoundRobinQueue
+from .queue_slots import RoundRobinQueue, Slots
 
 Flush = Callable[[], Awaitable[None]]  # reports its own errors
 
@@ -36,10 +40,15 @@ class WriteBack:
         self._background: asyncio.Task[None] | None = None
         self._is_paused = False
         self._waiting = RoundRobinQueue()
+        self._turn_bytes: Callable[[], int]
+        self._turns = Slots(0)  # for large writes that have reserved room; see `_turns_for`
 
-    def start(self, flush: Flush, drive: Drive | None) -> DirtyWatcher:
+    def start(
+        self, flush: Flush, drive: Drive | None, turn_bytes: Callable[[], int]
+    ) -> DirtyWatcher:
         """Limit the writes to a file that has just been opened, and return the file's watcher."""
         self._flush = flush
+        self._turn_bytes = turn_bytes
         self._estimate = DriveEstimate(drive, self._update)
         self._update()
         return self._estimate
@@ -66,8 +75,25 @@ class WriteBack:
             self._requested = flush
             self._update()
 
+    def admits(self, length_bytes: int) -> bool:
+        """Return whether a task that may write this much finds room, and a turn if it needs one."""
+        if self.is_exempt(length_bytes):
+            return True
+        is_small = length_bytes < LARGE_WRITE_BYTES
+        return self.has_room and (is_small or self._turns_for(length_bytes).has_room())
+
     def try_acquire(self, task: Task, length_bytes: int) -> bool:
         """Reserve room if that requires no waiting. Return whether the task may write."""
+        if not (self.admits(length_bytes) and self._try_reserve(task, length_bytes)):
+            return False
+        return self.reserved.get(task, 0) < LARGE_WRITE_BYTES or self._turns.try_acquire(task)
+
+    def _turns_for(self, length_bytes: int) -> Slots:
+        turn_bytes = self._turn_bytes()
+        self._turns.limit = max(2, 2 * turn_bytes / length_bytes) if turn_bytes else inf
+        return self._turns
+
+    def _try_reserve(self, task: Task, length_bytes: int) -> bool:
         if self.is_exempt(length_bytes):
             return True
         if not self.has_room:
@@ -81,10 +107,16 @@ class WriteBack:
         """Wait for room, and reserve it. Return False after `stop_waiting`. Raises TaskAborted."""
         if task.aborted:
             raise TaskAborted
-        return self.try_acquire(task, length_bytes) or await self._waiting.wait(task, length_bytes)
+        is_reserved = self._try_reserve(task, length_bytes)
+        if not (is_reserved or await self._waiting.wait(task, length_bytes)):
+            return False
+        if self.reserved.get(task, 0) >= LARGE_WRITE_BYTES:
+            await self._turns_for(length_bytes).acquire(task)
+        return True
 
     def release(self, task: Task) -> None:
-        """Give up the room that a task has reserved, if any."""
+        """Give up the room and the turn that a task has, if any."""
+        self._turns.release(task)
         self._reserved_bytes -= self.reserved.pop(task, 0)
         if not self.has_room:
             self._update()
@@ -102,7 +134,7 @@ class WriteBack:
             self._start_flush(self._estimate)
         self._update_room()
         while self.has_room and self._waiting.waiters:
-            self.try_acquire(*self._waiting.next())
+            self._try_reserve(*self._waiting.next())
 
     def _start_flush(self, estimate: DriveEstimate) -> None:
         if not (self._background or self._is_paused):

@@ -13,6 +13,7 @@ from tests.support.storage.limited_disk import PAGE
 from tests.support.storage.logical_unit import settle
 
 disk, make_disk = limited_disk.disk, limited_disk.make_disk
+without_probes = limited_disk.without_probes
 
 FLASH_BYTES_PER_S, NAS_BYTES_PER_S = 20e6, 110e6
 RUN_S = 0.007  # what flash takes for a write that does not continue another
@@ -130,6 +131,16 @@ async def test_dense_random_writes_after_a_copy_leave_a_short_flush(disk, mib, f
     lbas = random.Random(0).choices(range(0, mib * MIB // 512, 8), k=2000)
     await drive.run([partial(disk.send, write_16(lba, 8), PAGE) for lba in lbas])
     await drive.flush()
+    assert max(drive.syncs_s) <= LONGEST_S / 2
+
+
+async def test_small_writes_are_not_starved_while_the_fixed_cost_is_unknown(disk, without_probes):
+    """The commits of another disk keep probes from measuring that cost."""
+    drive = Drive(disk, fixed_s=0.6)
+    writes = [partial(disk.send, write_16(64 * number, 16), 2 * PAGE) for number in range(1024)]
+    await drive.run(writes)
+    await drive.flush()
+    assert len(drive.syncs_s) <= 5
     assert max(drive.syncs_s) <= LONGEST_S / 2
 
 

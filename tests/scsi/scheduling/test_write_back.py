@@ -14,7 +14,7 @@ from pyiscsi_target.scsi import limits
 from pyiscsi_target.scsi.commands.table import COMMANDS
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
 from pyiscsi_target.scsi.scheduling import drive_estimate
-from pyiscsi_target.scsi.scheduling.drive_estimate import MAX_BYTES, MIN_REGIONS, SYNC_S
+from pyiscsi_target.scsi.scheduling.drive_estimate import MAX_BYTES, MIN_REGIONS, MIN_RUNS, SYNC_S
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Status, TaskAttribute
 from pyiscsi_target.storage.base import Extent, NoThread, Provisioning, StorageFault
@@ -62,9 +62,13 @@ async def test_batch_grows_to_what_the_drive_writes_in_time(disk, data, count, s
     assert await disk.fill(data) == pytest.approx(count * speedup, abs=1)
 
 
-@pytest.mark.parametrize(("step_pages", "syncs"), [(1, 0), (2, 1)], ids=["adjacent", "separate"])
-async def test_separate_pages_of_one_region_fill_a_batch(disk, step_pages, syncs):
-    for number in range(MIN_REGIONS):
+@pytest.mark.parametrize(
+    ("step_pages", "count", "syncs"),
+    [(1, MIN_RUNS, 0), (2, MIN_RUNS - 1, 0), (2, MIN_RUNS, 1)],
+    ids=["adjacent", "too few", "separate"],
+)
+async def test_separate_pages_of_few_regions_fill_a_batch(disk, step_pages, count, syncs):
+    for number in range(count):
         disk.send(write_16(8 * step_pages * number, 8), PAGE)
     await settle()
     assert disk.file.flushes == syncs
@@ -400,6 +404,52 @@ async def test_background_flush_that_hangs_is_the_disks_oldest_request(disk):
     disk.write()
     disk.clock.now_s = 100.0
     assert disk.lu.tasks.oldest_s() == 7.0
+
+
+# Turns
+
+
+def hold_writes_in_turns(disk):
+    disk.file.turn_mib = 1
+    disk.file.slow = {"write"}
+    disk.file.gate.clear()
+
+
+@pytest.mark.parametrize(("data", "running"), [(MEGABYTE, 2), (MEGABYTE[: MIB // 2], 4)])
+async def test_only_the_large_writes_of_two_turns_run(disk, data, running):
+    hold_writes_in_turns(disk)
+    writes = [disk.write(data) for _ in range(6)]
+    writes.append(disk.write(PAGE))
+    await settle()
+    assert len(list(disk.lu.tasks.running())) == running + 1
+    disk.file.gate.set()
+    await disk.drain()
+    assert all(write.result().status == Status.GOOD for write in writes)
+
+
+async def test_writes_that_have_waited_for_room_still_wait_for_their_turn(disk):
+    await disk.block()
+    writes = [disk.write() for _ in range(6)]
+    hold_writes_in_turns(disk)
+    await disk.end_sync()
+    assert len(list(disk.lu.tasks.running())) == 2
+    disk.file.gate.set()
+    await asyncio.gather(*writes)
+
+
+async def test_abort_and_quiesce_do_not_wait_for_writes_without_a_turn(disk):
+    hold_writes_in_turns(disk)
+    writes = [disk.write() for _ in range(6)]
+    await settle()
+    disk.lu.abort([disk.last_task])
+    await settle()
+    assert writes[-1].done()
+    disk.file.gate.set()
+    async with disk.lu.tasks.quiesce():
+        await settle()
+        assert disk.written_mib == 2
+    await asyncio.gather(*writes)
+    assert disk.written_mib == 5
 
 
 @given(st.lists(st.tuples(st.integers(0, 8 * MIB_BLOCKS), st.integers(1, 3 * MIB_BLOCKS))))

@@ -35,6 +35,7 @@ class File(MemoryStore):
     def __init__(self):
         super().__init__(1024 * GIB)
         self.shares_blocks = False
+        self.turn_mib = 0  # if not 0, large writes take turns
         self.empty_bytes = 0  # zeroing the space below this offset writes nothing
         self.dirty_bytes = self.written_bytes = 0
         self.running_sync = None  # its callback, and how many bytes it writes
@@ -44,6 +45,9 @@ class File(MemoryStore):
 
     def watch_dirty_data(self, watcher):
         self.watcher = watcher
+
+    def turn_bytes(self):
+        return self.turn_mib * MIB
 
     def _count(self, offset_bytes, length_bytes, may_be_shared=False):
         self.dirty_bytes += 0 if may_be_shared else length_bytes

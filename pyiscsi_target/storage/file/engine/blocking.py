@@ -98,7 +98,7 @@ class BlockingFile:
         self.syncs_ranges = self.calls.durable_writes and syncs_ranges(fd)  # see `write_through`
         self._range_sync_fds: list[int] = []  # idle descriptors for `write_through`
         self.direct_fd = -1  # the same file, opened with O_DIRECT
-        self.direct_alignment_bytes = 0
+        self.direct_alignment_bytes = 0  # also 0 once direct I/O has proved unusable
         # The event loop checks the length with SEEK_END. That needs a separately opened descriptor,
         # because a thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
         self._length_fd = self._control_fd
@@ -289,6 +289,15 @@ class BlockingFile:
             return not minimum_bytes or os.lseek(self._length_fd, 0, os.SEEK_END) >= minimum_bytes
         except OSError:
             return False
+
+    def can_write_directly(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether the range is aligned for `direct_fd`, and does not extend the file."""
+        alignment = self.direct_alignment_bytes
+        return (
+            alignment > 0
+            and not (offset_bytes | length_bytes) % alignment
+            and offset_bytes + length_bytes <= self.length.minimum_size_bytes
+        )
 
     def _require_intact(self, start_bytes: int, end_bytes: int) -> None:
         """Raise StorageError (SHORT) if a part of the range was lost to a truncation."""

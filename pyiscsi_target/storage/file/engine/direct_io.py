@@ -36,17 +36,16 @@ DEEP_BATCHES = 32
 # lock. The other two mean that RWF_NOWAIT is not supported.
 _WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP, REJECTED
 # The results that turn direct I/O off. EINVAL means that the file needs another alignment.
-_UNSUPPORTED = -errno.EINVAL, -errno.EOPNOTSUPP, REJECTED
+UNSUPPORTED = -errno.EINVAL, -errno.EOPNOTSUPP, REJECTED
 
 
 class DirectIo(Route):
-    """The direct requests of a file. `alignment_bytes` is 0 once direct I/O has proved unusable."""
+    """The direct requests of a file."""
 
     _aio: AioContext
 
     def __init__(self, parts: Parts, aio: AioContext, complete: Handler, repeat: Handler) -> None:
         super().__init__(parts, aio, complete, repeat)
-        self.alignment_bytes = parts.file.direct_alignment_bytes
         self._late = LateCompletions()
         self._sequential = SequentialWrites(parts)
         # For how many more batches the queue counts as deep: having more requests than
@@ -179,8 +178,8 @@ class DirectIo(Route):
                     request.outcome = request.buffer[0][:result].tobytes()
                 done.append(request)
                 continue
-            if result in _UNSUPPORTED:
-                self.alignment_bytes = 0
+            if result in UNSUPPORTED:
+                self._file.direct_alignment_bytes = 0
             elif request.durable:
                 self._durability.durable_write_failed(-result)
             self._repeat([request])

@@ -5,14 +5,19 @@ Each operation of the fast path has three forms: `..._now` completes inline or d
 thread (`threaded`). Each file has dedicated threads, so a slow disk can exhaust only its own.
 """
 
+import asyncio
 import os
 from collections.abc import Sequence
 from functools import partial
 from mmap import PAGESIZE
+from time import monotonic
 
+from ....util.tasks import uninterrupted
 from ...base import (
+    LARGE_WRITE_BYTES,
     BackingStore,
     Buffer,
+    Completion,
     DirtyWatcher,
     Extent,
     IoRoute,
@@ -20,6 +25,7 @@ from ...base import (
     OpenFile,
     Provisioning,
     RouteInUse,
+    StorageError,
 )
 from ...flush_batch import COPY_FLUSH_S, FlushBatch
 from ..allocation import PUNCH, RESERVE, ZERO
@@ -86,7 +92,7 @@ class FileIo(BlockingFile):
         if self.needs_guard:
             self._guard = WindowsGuard(self, workers, in_flight, exclusion)
         budgets = read_budget or BlockingBudget(), write_budget or BlockingBudget()
-        self._inline = inline = InlineIo(self, in_flight, dirty, self._guard, *budgets)
+        self._inline = inline = InlineIo(self, self._aio, in_flight, dirty, self._guard, *budgets)
         self._syncs = syncs = Syncs(self, workers, self._aio, in_flight, dirty, inline.device)
         self.durability = durability = Durability(syncs.start, name)
         threaded = ThreadedIo(self, workers, in_flight, inline, dirty, durability, exclusion)
@@ -121,6 +127,9 @@ class FileIo(BlockingFile):
     def watch_dirty_data(self, watcher: DirtyWatcher) -> None:
         self._dirty.watcher = watcher
 
+    def turn_bytes(self) -> int:
+        return self._inline.device.commits.turn_bytes() if self._inline.has_turns() else 0
+
     def describe_route(self) -> RouteInUse:
         if self._closed:
             return RouteInUse(None)
@@ -135,7 +144,7 @@ class FileIo(BlockingFile):
             fallbacks.append(f"Linux AIO is not available: {AioContext.last_failure}")
         if self.direct_fd < 0:
             fallbacks.append(self._why_not_direct())
-        elif self._queue is not None and self._queue.direct_io_was_rejected:
+        elif not self.direct_alignment_bytes:
             fallbacks.append("the kernel has rejected a direct request")
         name = "buffered" if fallbacks else "direct"
         if not self._inline.reads_nowait:
@@ -198,10 +207,21 @@ class FileIo(BlockingFile):
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
     ) -> None:
         self._require_writable()
+        length_bytes = sum(map(len, data))
         if durable and not self._is_volatile:
+            started_s = monotonic()
             await self._threaded.write_durably(offset_bytes, data)
-        else:
-            await self._threaded.write(offset_bytes, data)
+            if length_bytes < LARGE_WRITE_BYTES:
+                self._inline.device.commits.record(started_s)
+            return
+        if self._inline.needs_turn(offset_bytes, length_bytes):
+            ended: asyncio.Future[list[Completion]] = asyncio.get_running_loop().create_future()
+            if self.submit_write(offset_bytes, data, False, ended.set_result, None):
+                ((_, outcome),) = await uninterrupted(ended)
+                if isinstance(outcome, StorageError):
+                    raise outcome
+                return
+        await self._threaded.write(offset_bytes, data)
 
     async def flush(self) -> None:
         if not (self._is_volatile or self.read_only):
