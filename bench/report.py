@@ -60,6 +60,7 @@ def tables_of(progress: Progress, run: RunOptions, commit: str) -> Tables:
                 rounds = f"{run.rounds} x the whole disk"
             elif isinstance(result, Comparison):
                 section, cells = result.section, _comparison_cells(result)
+                rounds = f"{run.rounds} x {run.duration_s * result.duration_factor:g} s"
             else:
                 section, cells = OTHER, {"figure": result.title, "value": result.value}
             method = {"rounds": rounds, "commit": commit}

@@ -53,6 +53,7 @@ class Comparison:
     disk: str
     rounds: Sequence[Sequence[Sample]]
     plain_tcp: str = ""  # the throughput and the round trip of an emulated link, if there is one
+    duration_factor: float = 1  # how many times as long as usual each run was
 
     @property
     def ratios(self) -> list[float]:

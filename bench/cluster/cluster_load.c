@@ -8,9 +8,12 @@
  *   -n N      nodes, one session each   -p    all nodes register, the first reserves (type 5)
  *   -r BYTES  use only the start of the disk                                   -c N  stop after N commands
  *   -F N      SYNCHRONIZE CACHE after every N writes, which is not counted as a command
+ *   -e        SYNCHRONIZE CACHE at the end, which is part of the load's time, but not of the log's
  *   -a ADDRESS  the target's IPv4 address (127.0.0.1)
  *   -l LUN    the last node also commits to a log on this other LUN (sequential 4 KiB FUA, QD 1)
  *   -L LUN    the same, and that node does nothing else
+ *   -W        a commit is a write-back write and a SYNCHRONIZE CACHE, instead of a FUA write
+ *   -i SECONDS  the pause after each commit (0), as in an idle cluster
  *
  * It offers the login keys of Microsoft's initiator, so writes above 64 KiB need R2Ts.
  * Prints: IOPS, the number of commands, and the median and 99th percentile latency in microseconds.
@@ -38,7 +41,7 @@ struct node {
     int immediate_data;
     uint64_t next_lba;
     double started[COMMIT_TAG + 1];
-    uint8_t is_flush[MAX_DEPTH], header[BHS], headers[QUEUE][BHS];
+    uint8_t is_flush[COMMIT_TAG + 1], header[BHS], headers[QUEUE][BHS];
     struct iovec out[QUEUE];
 };
 
@@ -48,7 +51,8 @@ static float samples[MAX_SAMPLES], commit_samples[MAX_SAMPLES];
 static const char *host = "127.0.0.1";
 static int lun, size = 4096, depth = 1, write_percent, fua, sequential, node_count = 1, reserve;
 static uint64_t blocks, block_size, completed, seed, range, flush_every, unflushed, limit = UINT64_MAX;
-static int log_lun = -1, only_commits;
+static int log_lun = -1, only_commits, flushes_at_end, flushes_commits;
+static double commit_pause, next_commit;
 static uint64_t log_blocks, log_block_size, commits;
 
 static void die(const char *why) { fprintf(stderr, "cluster_load: %s\n", why); exit(1); }
@@ -119,7 +123,7 @@ static void log_in(struct node *n, int port, const char *target) {
 /* Runs a command with at most one block of data, and retries after unit attentions. */
 static void run(struct node *n, int unit, const uint8_t cdb[16], uint8_t *data, uint32_t length, int writes) {
     for (int attempt = 0; attempt < 8; attempt++) {
-        uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : 0x40), [9] = unit};
+        uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : length ? 0x40 : 0), [9] = unit};
         put32(h + 20, length), memcpy(h + 32, cdb, 16);
         uint32_t got = exchange(n, h, data, writes ? length : 0);
         n->cmd_sn++;
@@ -203,15 +207,21 @@ static void queue_commit(struct node *n) {
     uint32_t count = COMMIT_BYTES / log_block_size;
     uint8_t *h = queue_pdu(n, 0x01, 0xA1, COMMIT_TAG, 0, COMMIT_BYTES);
     put32(h + 20, COMMIT_BYTES), put32(h + 24, n->cmd_sn++);
-    h[9] = log_lun, h[32] = 0x8A, h[33] = 8;
+    h[9] = log_lun, h[32] = 0x8A, h[33] = flushes_commits ? 0 : 8;
     put64(h + 34, commits % (log_blocks / count) * count), put32(h + 42, count);
-    n->started[COMMIT_TAG] = now(), n->in_flight++;
+    n->started[COMMIT_TAG] = now(), n->in_flight++, n->is_flush[COMMIT_TAG] = 0;
+}
+
+static void queue_log_flush(struct node *n) {
+    uint8_t *h = queue_pdu(n, 0x01, 0x81, COMMIT_TAG, 0, 0);
+    put32(h + 24, n->cmd_sn++);
+    h[9] = log_lun, h[32] = 0x35, n->is_flush[COMMIT_TAG] = 1;
 }
 
 static int can_start(const struct node *n, int tag) { return !n->started[tag] && (int32_t)(n->max_cmd_sn - n->cmd_sn) >= 0; }
 
 static void fill_queue(struct node *n) {
-    if (n == log_node && can_start(n, COMMIT_TAG)) queue_commit(n);
+    if (n == log_node && can_start(n, COMMIT_TAG) && now() >= next_commit) queue_commit(n);
     if (n == log_node && only_commits) return;
     for (int tag = 0; tag < depth && n->queued < QUEUE / 4; tag++)
         if (can_start(n, tag)) queue_command(n, tag);
@@ -223,6 +233,8 @@ static void handle(struct node *n, const uint8_t *h) {
     note_numbers(n, h, has_status);
     if (has_status) {
         if (h[2] || h[3] || tag > COMMIT_TAG) die("a command failed");
+        if (tag == COMMIT_TAG && flushes_commits && !n->is_flush[tag]) return queue_log_flush(n);
+        if (tag == COMMIT_TAG) next_commit = now() + commit_pause;
         if (tag == COMMIT_TAG) commit_samples[commits++ % MAX_SAMPLES] = now() - n->started[tag];
         else if (!n->is_flush[tag]) samples[completed++ % MAX_SAMPLES] = now() - n->started[tag];
         n->started[tag] = 0, n->in_flight--;
@@ -271,7 +283,7 @@ static void report(float *latencies, uint64_t count, double seconds) {
 
 int main(int argc, char **argv) {
     double seconds = 2;
-    for (int option; (option = getopt(argc, argv, "a:b:d:t:w:n:r:c:F:l:L:fsp")) != -1;) switch (option) {
+    for (int option; (option = getopt(argc, argv, "a:b:d:t:w:n:r:c:F:l:L:i:efspW")) != -1;) switch (option) {
         case 'a': host = optarg; break;
         case 'b': size = atoi(optarg); break;
         case 'd': depth = atoi(optarg); break;
@@ -282,6 +294,9 @@ int main(int argc, char **argv) {
         case 'c': limit = atoll(optarg); break;
         case 'F': flush_every = atoll(optarg); break;
         case 'l': case 'L': log_lun = atoi(optarg), only_commits = option == 'L'; break;
+        case 'i': commit_pause = atof(optarg); break;
+        case 'W': flushes_commits = 1; break;
+        case 'e': flushes_at_end = 1; break;
         case 'f': fua = 1; break;
         case 's': sequential = 1; break;
         case 'p': reserve = 1; break;
@@ -310,9 +325,11 @@ int main(int argc, char **argv) {
             if (waits[i].revents & ~POLLOUT) receive(nodes + i);
     }
     double elapsed = now() - began;
+    if (flushes_at_end) run(nodes, lun, (uint8_t[16]){0x35}, (uint8_t[1]){0}, 0, 0);
+    double flushed = now() - began;
     if (reserve) clear_keys(nodes, lun);
     if (reserve && log_node) clear_keys(log_node, log_lun);
-    report(samples, completed, elapsed);
+    report(samples, completed, flushed);
     if (log_node) report(commit_samples, commits, elapsed);
     return 0;
 }

@@ -134,7 +134,9 @@ class ClusterBenchmark:
                     disk.take_snapshot(number)
 
     @contextmanager
-    def _servers(self, workload: Workload, images: Path) -> Iterator[list[list[ServedDisk]]]:
+    def _servers(
+        self, workload: Workload, images: Path, round_count: int
+    ) -> Iterator[list[list[ServedDisk]]]:
         """Start both servers, and yield each round's disks: this server's, then the reference's."""
         storage, route, pin = workload.storage, workload.route, pinned(self.options.server_pin)
         host = SERVER_ADDRESS if workload.uses_link else LOOPBACK
@@ -142,7 +144,7 @@ class ClusterBenchmark:
             endings = [""]
             if workload.disk in (Disk.EMPTY, Disk.ZEROED):
                 images = Path(stack.enter_context(temporary_directory(dir=images)))
-                endings = [str(number) for number in range(self.options.rounds)]
+                endings = [str(number) for number in range(round_count)]
 
             def paths(stem: str, formats: Sequence[str]) -> list[Path]:
                 names = [f"{stem}{end}{SUFFIXES[name]}" for name in formats for end in endings]
@@ -175,15 +177,18 @@ class ClusterBenchmark:
                 served = stack.enter_context(server)
                 disks += _with_logs(served) if workload.commits_title else served
             step = len(endings)
-            yield [disks[number % step :: step] for number in range(self.options.rounds)]
+            yield [disks[number % step :: step] for number in range(round_count)]
 
-    def _compare(self, workload: Workload, images: Path) -> Iterator[Comparison]:
+    def _run_rounds(
+        self, workload: Workload, images: Path, round_count: int
+    ) -> tuple[list[list[Sample]], str]:
+        """Return each round's samples from one pair of servers, and the link's calibration."""
         count = len(workload.formats)
         rounds = []
         plain_tcp = ""
         with ExitStack() as stack:
             link = stack.enter_context(gigabit_link(self.directory)) if workload.uses_link else None
-            disks_of_rounds = stack.enter_context(self._servers(workload, images))
+            disks_of_rounds = stack.enter_context(self._servers(workload, images, round_count))
             if link is not None:
                 plain_tcp = link.calibrate(self.options.duration_s)
                 stack.enter_context(link.at_client())
@@ -191,13 +196,25 @@ class ClusterBenchmark:
                 # The reference runs between the two formats, so that both are next to it in time.
                 order = [disks[0], *disks[count:], *disks[1:count]]
                 rounds.append([self._run_once(workload, disk) for disk in order])
+        return rounds, plain_tcp
+
+    def _compare(self, workload: Workload, images: Path) -> Iterator[Comparison]:
+        rounds: list[list[Sample]] = []
+        plain_tcp = ""
+        round_count = 1 if workload.restarts_servers else self.options.rounds
+        while len(rounds) < self.options.rounds:
+            new_rounds, plain_tcp = self._run_rounds(workload, images, round_count)
+            rounds += new_rounds
+            if workload.restarts_servers:
+                settle(images, workload.storage)  # their files have just been deleted
+        compared = partial(Comparison, workload.section, duration_factor=workload.duration_factor)
         sides = 2 if self._their_formats(workload) else 1
         pairs = [r[:sides] for r in rounds], [r[::-1][:sides] for r in rounds]
         for name, paired in zip(workload.formats, pairs, strict=False):
             if workload.commits_title:
                 commits = [[sample.commits for sample in pair] for pair in paired]
-                yield Comparison(workload.section, workload.commits_title, name, commits)
-            yield Comparison(workload.section, workload.title, name, paired, plain_tcp)
+                yield compared(workload.commits_title, name, commits)
+            yield compared(workload.title, name, paired, plain_tcp)
 
     def _run_once(self, workload: Workload, disk: ServedDisk) -> Sample:
         if workload.preparation:

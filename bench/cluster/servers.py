@@ -14,7 +14,7 @@ import pytest
 from bench.clients import MARGIN_S
 from bench.cluster.emulated_drive import count_flushes
 from bench.cluster.storage import ORIGINAL, set_cached
-from bench.cluster.workloads import LARGE, LOG_BYTES, Disk, Route, Storage
+from bench.cluster.workloads import LOG_BYTES, Disk, Route, Storage
 from bench.sampling import Sample
 from bench.targets import pinned
 from pyiscsi_target.admin.control import ask
@@ -112,7 +112,7 @@ def serve_images(
                 disk["path"] = f"rbd:rbd/{image.name}"
                 settings["ceph_conf"] = image.with_name("ceph.conf")
             elif not image.exists():
-                disk["size"] = LARGE.image_bytes
+                disk["size"] = storage.empty_disk_bytes
             if storage.is_sparse:  # by default, a snapshot needs free space for 10% of the disk
                 disk["space_warning"] = 0
             if route is Route.THREADS:
@@ -159,7 +159,7 @@ def serve_images_with_tgtd(
     else:
         for image in images:
             if not image.exists():
-                sparse_image(image, LARGE.image_bytes)
+                sparse_image(image, storage.empty_disk_bytes)
     with tgtd(stores, command=prefix, lun_options=options, host=host) as server:
         yield [
             ServedDisk(

@@ -43,6 +43,7 @@ class Storage:
     seek_s: float = 0  # of the emulated drive
     mb_per_s: int = 500  # of the emulated drive
     mount_options: str = "defaults"
+    empty_disk_bytes: int = 3 * GIB  # the size of a new thin disk
     # For the estimate: how long it takes to make the images, and to prepare one run.
     setup_s: float = 45
     reset_s: float = 0.4
@@ -55,6 +56,8 @@ class Storage:
 
 LARGE = Storage(3 * GIB)  # so large that a run rarely uses a block twice
 SMALL = Storage(512 * MIB, setup_s=6, reset_s=0.8)
+# A copy gets a disk that it does not fill, because a second pass could overwrite cached data.
+FOR_COPIES = Storage(LOG_BYTES, empty_disk_bytes=6 * GIB, setup_s=2, reset_s=5)
 SLOW_FLUSH = Storage(256 * MIB, "ext4", flush_s=0.06)
 DATA_JOURNAL = Storage(256 * MIB, "ext4", flush_s=0.03, mount_options="data=journal")
 XFS = Storage(2 * GIB, "xfs", snapshots=1, setup_s=58, reset_s=1.2)
@@ -76,12 +79,17 @@ class Workload:
     formats: tuple[str, ...] = (RAW, VHDX)
     busy_cpus: bool = False  # whether a CPU-bound process runs for each CPU
     route: Route = Route.ANY
-    duration_factor: int = 1
+    duration_factor: float = 1
     preparation: str = ""  # the arguments of a run that precedes each run, and is not measured
     uses_link: bool = False  # whether the client is behind an emulated gigabit link
     # If set, a node commits to another disk, which is `{log_lun}` in the arguments. The commits
     # have a separate row with this title.
     commits_title: str = ""
+
+    @property
+    def restarts_servers(self) -> bool:
+        """Whether each round has new servers, so that the previous round's files can be deleted."""
+        return self.storage is FOR_COPIES
 
     @property
     def section(self) -> str:
@@ -181,6 +189,16 @@ _SCAN_COMMANDS = LARGE.image_bytes // _SCAN_BYTES - _SCAN_DEPTH
 _SCAN_ARGUMENTS = f"-b {_SCAN_BYTES} -s -d {_SCAN_DEPTH}"
 _SCAN = Workload("scan", "uncached scan", f"{_SCAN_ARGUMENTS} -c {_SCAN_COMMANDS}")
 _CACHED_SCAN = Workload("cached-scan", "cached scan", _SCAN_ARGUMENTS, Disk.CACHED, SMALL)
+_COPY_COMMANDS = FOR_COPIES.empty_disk_bytes // MIB - 8  # the queued commands still complete
+# With its final flush, the copy is the same work for a server that leaves it in the page cache.
+_FLUSHED_COPY = replace(
+    _COPY,
+    title="copy",
+    arguments=f"{_COPY.arguments} -e -c {_COPY_COMMANDS}",
+    disk=Disk.EMPTY,
+    storage=FOR_COPIES,
+    duration_factor=2.5,
+)
 
 
 def _with_commits(load: Workload, node_count: int) -> Workload:
@@ -204,10 +222,10 @@ _COMMITS = (
         for node_count in (1, 2)
     ),
     _with_commits(_CACHED_SCAN, 2),
-    _with_commits(replace(_COPY, title="write-back copy"), 2),
+    *(_with_commits(_FLUSHED_COPY, node_count) for node_count in (1, 2)),
     *(
         _with_commits(load.variant("threads", "thread route", route=Route.THREADS), 2)
-        for load in (_SCAN, _CACHED_SCAN)
+        for load in (_SCAN, _CACHED_SCAN, _FLUSHED_COPY)
     ),
 )
 _SCANS = tuple(
