@@ -15,6 +15,7 @@ from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.storage import turns as watching
 from tests.support.storage.images import KIB, MIB
+from tests.support.storage.logical_unit import settle
 from tests.support.storage.turns import TURN_BYTES, commit_frequently
 from tests.support.system.power_cut import cut_power
 from tests.support.system.small_file_system import remount, small_file_system
@@ -58,7 +59,6 @@ async def test_fence_waits_for_the_running_writes_and_drops_the_others(tmp_path,
         await Reservations(node, 0).register(1)
         await Reservations(other, 0).register(2)
         await Reservations(node, 0).reserve(1, 5)
-        await other.read(0, 0, 1)  # learns the block size
         turns.held_files.add(file_of(live))
         try:
             writes = [asyncio.create_task(node.write(0, n * TURN_BLOCKS, data)) for n in range(6)]
@@ -67,9 +67,9 @@ async def test_fence_waits_for_the_running_writes_and_drops_the_others(tmp_path,
                 lambda: Counter(task.state for task in unit.tasks.unfinished) == states
             )
             preempt = asyncio.create_task(Reservations(other, 0).preempt(2, 1, 5))
-            await live.until(lambda: bool(unit.tasks.slow_path))
-            await other.read(0, 8 * TURN_BLOCKS, 1)
-            assert not preempt.done()
+            await live.until(lambda: len(unit.reservations.registrations) == 1)
+            await settle()
+            assert any(task.row.is_persistent_reserve for task in unit.tasks.running())
         finally:
             turns.release()
         await preempt

@@ -17,6 +17,7 @@ from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import time_slices
 from pyiscsi_target.server.limits.time_slices import (
     PIECE_LENGTH,
+    RECEIVE_LENGTH,
     RECENT_S,
     REVIEW_S,
     TimeSlice,
@@ -175,6 +176,23 @@ async def first_block(peer):
 async def test_a_scan_sends_one_piece_per_round_beside_another_host(tmp_path, read_bytes):
     async with scanning(tmp_path) as (scan, _):
         assert await scan.measure(read_bytes) <= PIECE_LENGTH
+
+
+@pytest.mark.parametrize("other_name", [OTHER_HOST, INITIATOR], ids=["other host", "same host"])
+async def test_a_copy_is_received_in_pieces_only_beside_another_host(tmp_path, other_name):
+    async with scanning(tmp_path, other_name) as (scan, _):
+        await first_block(scan.peer)
+        lengths, engine = [], scan.connection._engine
+
+        def recv_into(memory):
+            lengths.append(len(memory))
+            raise BlockingIOError
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(scan.connection, "_socket", SimpleNamespace(recv_into=recv_into))
+            scan.connection._receive()
+        engine.settle()
+        assert (lengths == [RECEIVE_LENGTH]) == (other_name == OTHER_HOST)
 
 
 async def test_a_cached_scan_reads_no_further_ahead_than_it_sends(tmp_path):
