@@ -6,6 +6,14 @@ Subcommands raise errors without catching them. `main` is the one place that pri
 and sets the exit status.
 """
 
+# These load after `main` has decided whether their own imports are lazy.
+__lazy_modules__ = [
+    "logging",
+    "pyiscsi_target.cli.common.container",
+    "pyiscsi_target.cli.common.output",
+    "pyiscsi_target.util.errors",
+]
+
 import atexit
 import gc
 import os
@@ -20,11 +28,13 @@ from typing import Any
 import click
 
 from .. import __version__
+from ..linux import debian_service
 from ..storage.file_names import why_unusable
 from ..util import shell
 from ..util.errors import ExpectedError, UsageError
 from .common.container import unlock_new_volume
 from .common.group import Group, overridden_options, prepare
+from .common.imports import import_lazily_if_quick, is_program_public
 from .common.output import HINT, echo, inform, prepare_output
 
 # Imports create many objects and little garbage, so garbage collection only slows them down.
@@ -93,28 +103,32 @@ class _Main(Group):
 
     def main(self, *args: Any, **extra: Any) -> Any:
         is_own_command_line = not args and extra.get("args") is None
+        services: Sequence[debian_service.Service] = ()
+        if sys.platform == "linux" and os.geteuid() == 0 and is_own_command_line:
+            services = debian_service.services()
         if is_own_command_line and extra.get("standalone_mode", True):
+            # A service's user may be unable to read the modules that root has not imported.
+            if not services or is_program_public():
+                import_lazily_if_quick(sys.argv[1:])
             self._usual_gc_threshold = gc.get_threshold()[0]
             gc.set_threshold(_IMPORT_GC_THRESHOLD)
             # Freezing all objects at exit makes Python skip its last garbage collections, so no
             # file may rely on a finalizer to be closed.
             atexit.register(gc.freeze)
-        if sys.platform == "linux" and os.geteuid() == 0 and is_own_command_line:
-            self._drop_privileges()
+        unlock_new_volume()
+        if services:
+            self._drop_privileges(services)
         # Stop click from expanding the `*` in `--allow '*'` to file names on Windows.
         return super().main(*args, **{"windows_expand_args": False, **extra})
 
-    def _drop_privileges(self) -> None:
-        from ..linux.debian_service import services
+    def _drop_privileges(self, services: Sequence[debian_service.Service]) -> None:
+        from .as_root.decision import drop_privileges
 
-        if found := services():
-            from .as_root.decision import drop_privileges
-
-            try:
-                sys.argv[1:] = drop_privileges(self._load_if_listed, sys.argv[1:], found)
-            except ExpectedError as error:
-                inform(ERROR, error)
-                sys.exit(error.exit_status)
+        try:
+            sys.argv[1:] = drop_privileges(self._load_if_listed, sys.argv[1:], services)
+        except ExpectedError as error:
+            inform(ERROR, error)
+            sys.exit(error.exit_status)
 
     def _load_if_listed(self, name: str) -> click.Command | None:
         return load(name) if name in self.commands else None
@@ -146,7 +160,6 @@ class _Main(Group):
         from ..admin.control.origin import Origin, current_origin
 
         prepare_output()
-        unlock_new_volume()
         token = on_delay.set(partial(inform, WARNING))
         user = next(filter(None, map(os.environ.get, ("SUDO_USER", "USER", "USERNAME"))), None)
         origin = current_origin.set(Origin("cli", user))

@@ -2,9 +2,11 @@
 
 import json
 import sys
+from pathlib import Path
 
 import pytest
 
+from pyiscsi_target.cli.common import imports
 from tests.support.servers.server import Setup, serving
 from tests.support.system.process import run_tool
 
@@ -43,6 +45,51 @@ def test_commands_do_not_import_what_only_others_need(tmp_path):
     for (command, unwanted), modules in zip(NOT_IMPORTED.items(), imported, strict=True):
         assert ".cli" in modules
         assert set(unwanted) & set(modules) == set(), command
+
+
+# Runs a command line as the installed program does, and then reports on its imports.
+LAZY_PROGRAM = """
+import atexit, sys
+from pyiscsi_target.cli import main
+
+atexit.register(lambda: print(sys.get_lazy_imports(), "asyncio" in sys.modules))
+main()
+"""
+ARGUMENTS = {"allow": ["192.0.2.1"], "deny": ["192.0.2.1"]}
+
+
+def imports_of(command, directory):
+    words = [*command.split(), *ARGUMENTS.get(command, ()), "--config", directory / "config.toml"]
+    output = run_tool([sys.executable, "-c", LAZY_PROGRAM, *words]).stdout
+    return output.splitlines()[-1].split()
+
+
+def test_status_does_not_import_what_only_the_server_needs(tmp_path):
+    with serving(Setup({"data": {"path": "ram:", "size": "8MiB"}}), tmp_path):
+        assert imports_of("status", tmp_path) == ["all", "False"]
+
+
+@pytest.mark.slow
+def test_quick_commands_work_with_lazy_imports(tmp_path):
+    with serving(Setup({"data": {"path": "data.vhdx", "size": "8MiB"}}), tmp_path):
+        assert imports_of("disk snapshot first", tmp_path)[0] == "normal"
+        for command in imports.QUICK_COMMANDS:
+            assert imports_of(command, tmp_path)[0] == "all", command
+
+
+@pytest.mark.parametrize("line", ["serve status", "backups restore", "disk restore", "install", ""])
+def test_long_commands_import_eagerly(monkeypatch, line):
+    monkeypatch.setattr(sys, "set_lazy_imports", pytest.fail)
+    imports.import_lazily_if_quick(line.split())
+    assert sys.get_lazy_imports() == "normal"
+
+
+def test_program_behind_a_link_in_a_private_directory_is_not_public(tmp_path, monkeypatch):
+    tmp_path.chmod(0o700)
+    (tmp_path / "link").symlink_to("/usr")
+    for directory, is_public in ((Path("/usr"), True), (tmp_path / "link", False)):
+        monkeypatch.setattr(imports, "program_directories", lambda found=directory: [found])
+        assert imports.is_program_public() is is_public
 
 
 # Prints the threshold while the command is imported and while it runs, and what is frozen at exit.

@@ -44,7 +44,7 @@ TEXT = b"line\nline\r\n\x1a".ljust(512, b"\n")  # what a file in text mode would
 def like_windows(monkeypatch):
     UNNAMED_FILES.require()  # or `tempfile` deletes an open file, which the emulation forbids
     monkeypatch.setattr(test_server, "PROGRAM", PROGRAM)
-    monkeypatch.delattr(asyncio, "start_unix_server")  # for `ask`
+    monkeypatch.setattr("pyiscsi_target.admin.control.channel._has_unix_sockets", lambda: False)
 
 
 @pytest.mark.slow

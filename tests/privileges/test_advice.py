@@ -206,8 +206,9 @@ def test_a_copy_that_only_root_can_read_imports_its_commands_in_advance(sandbox)
     options = {"cwd": PRIVATE, "capture_output": True, "text": True}
     done = subprocess.run(line, env={**os.environ, **variables}, **options)
     assert done.stdout.split() == ["plain,snapshot", "plain,snapshots"], done.stderr
-    done = subprocess.run([*line, "target", "add", "lab", "--json"], **options)
-    assert done.returncode == 0, done.stderr
+    for command in ("target add lab", "allow 192.0.2.1", "disk snapshots", "target list"):
+        done = subprocess.run([*line, *command.split(), "--json"], **options)
+        assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("is_running", [False, True])

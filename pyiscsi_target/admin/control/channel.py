@@ -15,6 +15,7 @@ import json
 import os
 import secrets
 import socket
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -49,7 +50,7 @@ class Tokens:
         return True
 
 
-OnConnection = Callable[[Tokens, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+type OnConnection = Callable[[Tokens, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 async def listen(
@@ -160,7 +161,7 @@ def _read_file(path: Path) -> tuple[int, str, str]:
 
 
 def _has_unix_sockets() -> bool:
-    return hasattr(asyncio, "start_unix_server")
+    return sys.platform != "win32"
 
 
 @contextlib.contextmanager

@@ -6,15 +6,12 @@ unprivileged command, before it starts or when it is denied access. Nothing here
 
 import os
 import shlex
-import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from logging import WARNING
 from pathlib import Path
-
-import click
 
 from ...linux.access_remedies import describe_user, has_owners, why_mount_is_private
 from ...linux.accounts import Account, has_own_access
@@ -26,10 +23,11 @@ from ...storage.snapshot_names import snapshot_path
 from ...util import os_errors
 from ...util.errors import ErrorKind, ExpectedError
 from ..common.config_file import is_file
+from ..common.imports import is_program_public as is_program_public
+from ..common.imports import program_directories
 from ..common.output import inform
 from .named_paths import Values, disks_or_files, named_paths
 
-_OTHERS_CAN_LIST = stat.S_IROTH | stat.S_IXOTH
 # These commands call fstat on open files, which a private FUSE mount denies to the service's user,
 # even if root has opened the file.
 _STORAGE_COMMANDS = ("backup", "backups", "disk", "restore", "schedule")
@@ -97,29 +95,12 @@ def prepare(command: RootCommand, findings: Findings) -> None:
 # What makes the command fail
 
 
-def is_program_public() -> bool:
-    """Return whether every user can import the program's modules, judging by their directories."""
-    for directory in _program_directories():
-        resolved = directory.resolve()
-        for path in (resolved, *resolved.parents):
-            if (path.stat().st_mode & _OTHERS_CAN_LIST) != _OTHERS_CAN_LIST:
-                return False
-    return True
-
-
-def _program_directories() -> list[Path]:
-    package = Path(__file__).parents[2]
-    libraries = Path(click.__file__).parents[1]
-    standard_library = Path(os.__file__).parent
-    return [package, libraries, standard_library]
-
-
 def _warn_of_private_program(account: Account) -> None:
     """Warn if the account cannot read the program's modules, as with a copy in /root.
 
     Python imports some modules on demand, so the command may then fail at any point.
     """
-    for directory in _program_directories():
+    for directory in program_directories():
         if not has_own_access(directory, os.R_OK | os.X_OK):
             message = (
                 f'warning: this command runs as user "{account.name}", and may fail because that'

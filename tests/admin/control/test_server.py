@@ -57,7 +57,7 @@ def long_timeouts(monkeypatch):
 @pytest.fixture
 def no_unix_sockets(monkeypatch):
     """As on Windows: the server listens on a loopback port."""
-    monkeypatch.delattr(asyncio, "start_unix_server")
+    monkeypatch.setattr("pyiscsi_target.admin.control.channel._has_unix_sockets", lambda: False)
 
 
 @pytest.fixture(params=["short", "long" * 40, "loopback"])

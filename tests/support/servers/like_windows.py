@@ -72,7 +72,7 @@ _NOT_IN_OS = re.compile(
 def install() -> None:
     for name in _LIBRARIES:
         importlib.import_module(name)
-    asyncio.new_event_loop().close()  # since Python 3.14, the first loop detects the platform
+    asyncio.new_event_loop().close()  # the first loop detects the platform
     _restrict_files()
     _restrict_profiles()
     signal.signal(SLEEP, _close_wake_up_connections)

@@ -1,6 +1,5 @@
 """The access of the Windows service to its files, with the emulated ACLs of `like_windows`."""
 
-import asyncio
 import gzip
 import json
 import re
@@ -95,7 +94,7 @@ def machine(shell, tmp_path, monkeypatch):
     shell.link.symlink_to(tmp_path)
     monkeypatch.setenv(MACHINE, str(tmp_path / "machine.json"))
     monkeypatch.setattr(test_server, "PROGRAM", PROGRAM)
-    monkeypatch.delattr(asyncio, "start_unix_server")
+    monkeypatch.setattr("pyiscsi_target.admin.control.channel._has_unix_sockets", lambda: False)
     return Machine(tmp_path, shell.run)
 
 
