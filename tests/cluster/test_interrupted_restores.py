@@ -112,7 +112,8 @@ async def test_restored_disk_that_is_empty_stays_offline_too(lab):
     snapshot = lab.directory / "data@monday.img"
     snapshot.chmod(0o600)
     snapshot.write_bytes(bytes(MIB))
-    await lab.fail_at("logs")
+    snapshot.chmod(0o400)  # or it would no longer count as a snapshot
+    assert "the drive has failed" in await lab.fail_at("logs")
     async with lab.serving():
         assert not lab.ready()
 
