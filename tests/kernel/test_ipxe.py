@@ -78,6 +78,21 @@ def test_guest_is_not_stale_when_it_boots_from_a_restored_disk(tmp_path):
 
 
 @pytest.mark.exhaustive
+def test_guest_boots_from_the_image_that_has_replaced_its_disk(tmp_path):
+    config = tmp_path / "config.toml"
+    old, new = (make_disk(tmp_path / f"{name}.img", f"{name} image") for name in ("old", "new"))
+    disks = {"old": {"path": old}, "data": {"path": "ram:", "size": DISK_BYTES}}
+    with serving(Setup(disks), tmp_path) as server:
+        with machine(tmp_path, server.portal, f"sanboot {PREFIX}::::{TARGET}") as console:
+            console.wait_for_line("old image", timeout_s=BOOT_TIMEOUT_S)
+        server.process.wait_for_line("connection_lost")
+        command("disk", "detach", config, "old")
+        command("disk", "attach", config, new)
+        with machine(tmp_path, server.portal, f"sanboot {PREFIX}::::{TARGET}") as console:
+            console.wait_for_line("new image", timeout_s=BOOT_TIMEOUT_S)
+
+
+@pytest.mark.exhaustive
 def test_guest_boots_from_a_dvd_drive_next_to_its_empty_disk(tmp_path):
     loader = make_disk(tmp_path / "loader", "started from the DVD").read_bytes()[:2048]
     disc = make_iso(tmp_path / "setup.iso", {"boot": loader}, "-no-emul-boot", "-b", "boot")

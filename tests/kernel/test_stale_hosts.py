@@ -9,7 +9,7 @@ from pyiscsi_target.disks.host_record import DOCUMENT
 from pyiscsi_target.state.store import StateStore
 from tests.kernel.administration import command
 from tests.kernel.guest import BOOT_TIMEOUT_S, LINUX, TEST_TIMEOUT_S, booted, resumed
-from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to
+from tests.kernel.open_iscsi import disk, log_in, log_out, node, serving_to
 from tests.support.servers.server import TARGET, Setup, events, serving, wait_for_host_record
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
@@ -202,3 +202,32 @@ def test_multipath_does_not_end_the_staleness_but_a_reboot_does(tmp_path):
             first_boot.close()
             with booted_with_multipath(tmp_path / "rebooted", server) as guest:
                 require_usable(guest, "/dev/dm-0")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("has_multipath", [False, True])
+def test_login_on_another_path_does_not_end_the_staleness(tmp_path, has_multipath):
+    with contextlib.ExitStack() as first_boot:
+        with serving(RAW_SETUP, tmp_path) as server:
+            if has_multipath:
+                guest = first_boot.enter_context(booted_with_multipath(tmp_path / "node", server))
+            else:
+                guest = first_boot.enter_context(booted(tmp_path / "node", LINUX))
+                guest.connect(server.portal, server.portal)
+                log_in(guest)
+            device = "/dev/dm-0" if has_multipath else disk(guest)
+            mount_new_file_system(guest, device)
+            lose_power(guest, server, tmp_path)
+        with serving(RAW_SETUP, tmp_path) as server:
+            guest.connect(server.portal, server.portal)
+            # A read on the first path waits until its session has been recovered.
+            guest.run(f"dd if={disk(guest)} of=/dev/null count=1 iflag=direct")
+            if has_multipath:
+                guest.run(f"{node(1)} --logout")
+            log_in(guest, card=1)
+            disk(guest, card=1)
+            _, output = guest.start("sync --data /mnt/file").wait(check=False)
+            assert "error syncing" in output
+            require_write_error(guest, tmp_path)
+            first_boot.close()
+            require_usable_after_reboot(server, tmp_path)

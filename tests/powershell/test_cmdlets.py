@@ -222,6 +222,33 @@ def test_piped_object_does_not_pass_its_initiators_on_to_the_next(powershell, co
 
 
 @pytest.mark.exhaustive
+def test_rebuilt_target_gets_luns_0_and_1_although_its_node_never_logged_out(powershell, server):
+    async def power_on_and_off(target):
+        peer = await Peer.connect(server.address)
+        await peer.log_in(target, initiator=NODE1)
+        peer.close()
+
+    for build in ("first", "second"):
+        (target,) = powershell.run(
+            "$null = New-IscsiServerTarget rebuilt -InitiatorIds $id\n"
+            "foreach ($path in $paths) {\n"
+            "    New-IscsiVirtualDisk $path 16MB | Add-IscsiVirtualDiskTargetMapping rebuilt\n"
+            "}\n"
+            "Get-IscsiServerTarget rebuilt",
+            id=f"IQN:{NODE1}",
+            paths=[f"T:/witness-{build}.vhdx", "T:/shared.vhdx"],
+        )
+        assert [mapping["Lun"] for mapping in target["LunMappings"]] == [0, 1]
+        asyncio.run(power_on_and_off(target["TargetIqn"]))
+        powershell.run(
+            "while ((Get-IscsiServerTarget rebuilt).Sessions) { Start-Sleep -Milliseconds 50 }\n"
+            "$paths = (Get-IscsiServerTarget rebuilt).LunMappings.Path\n"
+            "Remove-IscsiServerTarget rebuilt\n"
+            "foreach ($path in $paths) { Remove-IscsiVirtualDisk $path; Remove-Item $path }"
+        )
+
+
+@pytest.mark.exhaustive
 def test_removed_disk_keeps_its_file_and_serial_number(powershell, config, tmp_path):
     add_mapped_disk(config, "removal", tmp_path / "base.vhdx")
     (disk,) = powershell.run("($disk = Get-IscsiVirtualDisk -TargetName removal)")

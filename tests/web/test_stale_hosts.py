@@ -39,3 +39,25 @@ async def test_saved_node_is_named_by_the_restore_and_then_marked(tmp_path, brow
             await node.read(0, 0, 1)
             await expect(main.locator(".badge", has_text="Stale")).to_have_count(0)
         await node.close()
+
+
+async def test_host_without_sessions_is_retired_on_its_page(tmp_path, browser):
+    disks = {"data": {"path": "data.vhdx", "size": "4 MiB"}}
+    setup = Setup(disks, server={"web": "127.0.0.1:0"}, target={"initiators": [NODE]})
+    config = tmp_path / "config.toml"
+    with serving(setup, tmp_path) as server:
+        await succeeds("disk", "snapshot", config, "monday", "data")
+        node = await Session.connect(Portal(*server.address), TARGET, Initiator(NODE, WINDOWS))
+        node.drop()
+        assert "stale" in (await succeeds("disk", "restore", config, "monday", "data")).output
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            main = page.get_by_role("main")
+            await go_to(page, "Initiators", "node1")
+            await expect(main).to_contain_text("Stale on")
+            await press(page, "Retire")
+            await expect(page.get_by_role("dialog")).to_contain_text("will also be retired")
+            await complete(page)
+            await expect(main).not_to_contain_text("Stale on")
+        assert "stale" not in (await succeeds("disk", "restore", config, "monday", "data")).output
+        await node.close()

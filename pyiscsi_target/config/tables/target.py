@@ -178,8 +178,8 @@ class TargetConfig(Authentication):
     )
     luns: Restored[LunMap] = Field(
         default={},
-        description="Maps LUNs (0 to 16383) to disk names. Windows requires LUN 0, and does not see"
-        " LUNs above 255.",
+        description="Maps LUNs (0 to 16383) to disk names. Some initiators require LUN 0, and"
+        " Windows does not see LUNs above 255.",
     )
     initiators: Restored[tuple[InitiatorRule, ...]] = Field(
         default=(),

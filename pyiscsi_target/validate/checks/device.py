@@ -101,13 +101,13 @@ async def lun_0(cluster: Cluster) -> str:
     """LUN 0 exists and responds to INQUIRY.
 
     Initiators can scan the target. A LUN 0 that responds but is not listed is only a warning,
-    because Windows needs one but Linux does not.
+    because iPXE needs one by default but Linux does not. Windows is untested without one.
     """
     data = (await cluster.first.good(requests.inquiry(), lun=0)).data
     inquiry_length(data)
     if 0 not in decode_luns((await cluster.first.good(requests.report_luns(), lun=0)).data):
-        fix = "for Windows, add a disk as LUN 0; do not renumber LUNs that are in use"
-        raise Failed("the target has no LUN 0", "a LUN 0, which Windows needs", fix=fix, warns=True)
+        fix = "add a disk as LUN 0; do not renumber LUNs that are in use"
+        raise Failed("the target has no LUN 0", "a LUN 0, which iPXE expects", fix=fix, warns=True)
     return f"peripheral qualifier and device type {data[0]:02X}h"
 
 

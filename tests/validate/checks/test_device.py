@@ -178,7 +178,7 @@ async def test_target_without_lun_0_is_a_warning(tmp_path):
     async with serving(config, tmp_path) as live:
         result = await judge(live, "lun-0")
     assert result.verdict is Verdict.WARN
-    assert "Windows" in result.expected
+    assert "iPXE" in result.expected
 
 
 @pytest.mark.slow

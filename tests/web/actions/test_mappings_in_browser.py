@@ -51,3 +51,14 @@ async def test_disk_is_created_without_a_target_and_then_mapped_and_unmapped(tmp
             await apply({"Name": "SQL Cluster 1", "IQN": NEW})
             await go_to(page, "Targets", "SQL Cluster 1")
     assert load_config(file).targets[NEW].luns == {3: "data"}  # its previous LUN
+
+
+@pytest.mark.exhaustive
+async def test_disk_is_created_at_the_lun_that_the_form_specifies(tmp_path, browser):
+    with serving(Setup({}, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await go_to(page, "Disks")
+            await press(page, "Create disk")
+            await complete(page, {"Name": "data", "Size": "8 MiB", "LUN": "4"})
+    assert load_config(tmp_path / "config.toml").targets[TARGET].luns == {4: "data"}

@@ -51,7 +51,8 @@ def chosen_target(
     if not no_target:
         return require_target(config, file, target)
     if target is not None or lun is not None:
-        raise UsageError("--no-target cannot be combined with --target or --lun")
+        error = UsageError("--no-target cannot be combined with --target or --lun")
+        raise error.about("target", "must be chosen for a disk that gets a LUN")
     return None
 
 
