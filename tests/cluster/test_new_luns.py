@@ -54,12 +54,14 @@ async def stale_hosts(lab):
 # The choice
 
 
+@pytest.mark.slow(after=2)
 @running_or_stopped
-async def test_rebuilt_target_gets_luns_0_and_1_again(after_power_off):
+@pytest.mark.parametrize("names", [("first", "second"), ("data", "second"), ("logs", "data")])
+async def test_rebuilt_target_gets_luns_0_and_1_again(after_power_off, names):
     lab = after_power_off
     for name in ("data", "logs"):
         await lab.run(f"disk detach {name}")
-    assert [(await add(lab, name))["lun"] for name in ("first", "second")] == [0, 1]
+    assert [(await add(lab, name))["lun"] for name in names] == [0, 1]
 
 
 @running_or_stopped
@@ -122,6 +124,7 @@ async def test_disk_gets_its_former_lun_under_another_name_and_the_command_says_
         assert "LUN 5 instead of LUN 1, because that is its previous LUN" in result.output
 
 
+@pytest.mark.slow(after=1)
 @running_or_stopped
 async def test_command_that_leaves_no_lun_0_names_the_initiators_that_fail(after_power_off):
     (warning,) = (await after_power_off.run("disk unmap data"))["warnings"]
@@ -160,6 +163,7 @@ async def test_silent_session_blocks_neither_its_lun_nor_the_reload(lab, road):
 # Retired hosts
 
 
+@pytest.mark.slow(after=1)
 @running_or_stopped
 async def test_retired_host_is_left_out_of_restores_and_the_status_but_becomes_stale(
     after_power_off, is_running
