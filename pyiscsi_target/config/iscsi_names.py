@@ -11,7 +11,13 @@ QEMU_IQN = "iqn.2008-11.org.linux-kvm"  # the default initiator name of every QE
 # Default initiator names that are the same on many machines, and the prefixes of others.
 _SHARED_NAMES = (
     QEMU_IQN,
-    "iqn.2010-04.org.ipxe:00000000-0000-0000-0000-000000000000",  # a machine without a UUID
+    "iqn.2015-01.com.localhost:initiator",  # macOS's open-source initiator
+    "iqn.2019-04.org.fio:fio",
+    # iPXE uses the board's UUID, for which many boards have one of these placeholders.
+    "iqn.2010-04.org.ipxe:00000000-0000-0000-0000-000000000000",
+    "iqn.2010-04.org.ipxe:ffffffff-ffff-ffff-ffff-ffffffffffff",
+    "iqn.2010-04.org.ipxe:03000200-0400-0500-0006-000700080009",
+    "iqn.2010-04.org.ipxe:00020003-0004-0005-0006-000700080009",  # the same in another byte order
 )
 _SHARED_PREFIXES = (
     "iqn.2007-10.com.github:sahlberg:libiscsi:",  # libiscsi's tools

@@ -12,7 +12,7 @@ from ..util.memory import page_aligned
 Buffer = bytes | bytearray | memoryview
 _LARGE_BYTES = 256 * 1024
 
-VMWARE = "iqn.1998-01.com.vmware:"  # the prefix of ESXi's default initiator names
+VMWARE = "iqn.1998-01.com.vmware"  # the prefix of ESXi's names, followed by ":" or ".iscsi:"
 # ESXi never flushes, because it expects an acknowledged write to be durable. VirtualBox does not
 # repeat a flush that it is asked to retry.
 _WRITTEN_THROUGH = (VMWARE, "iqn.2009-08.com.sun.virtualbox.initiator")

@@ -170,6 +170,14 @@ async def test_last_allows_the_most_recently_denied_initiator(tmp_path):
         "iqn.2008-11.org.linux-kvm",
         "iqn.2009-08.com.sun.virtualbox.initiator",
         "iqn.2007-10.com.github:sahlberg:libiscsi:iscsi-ls",
+        "iqn.2015-01.com.localhost:initiator",
+        pytest.param("iqn.2019-04.org.fio:fio", marks=pytest.mark.slow),
+        pytest.param(
+            "iqn.2010-04.org.ipxe:ffffffff-ffff-ffff-ffff-ffffffffffff", marks=pytest.mark.slow
+        ),
+        pytest.param(
+            "iqn.2010-04.org.ipxe:03000200-0400-0500-0006-000700080009", marks=pytest.mark.slow
+        ),
     ],
 )
 async def test_all_advice_for_a_shared_default_name_includes_the_address(tmp_path, name):

@@ -303,7 +303,7 @@ async def test_writes_are_written_through_until_the_record_is_saved(lab, monkeyp
         assert (len(syncs), lab.stored()) == (3, saved)
 
 
-@pytest.mark.parametrize("host", [ESXI, VIRTUALBOX])
+@pytest.mark.parametrize("host", [ESXI, "iqn.1998-01.com.vmware.iscsi:name1", VIRTUALBOX])
 async def test_host_that_does_not_flush_is_written_through_and_never_stale(lab, monkeypatch, host):
     submitted, submit = [], FastPath._submit
 
