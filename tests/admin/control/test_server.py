@@ -297,7 +297,7 @@ async def test_request_is_not_sent_to_a_frozen_server(directory, monkeypatch, ot
     with contextlib.closing(StateStore(directory)):
         with monkeypatch.context() as patch:
             patch.setattr(client, "FROZEN_S", 0.01)
-            with pytest.raises(ControlError, match=r"has not responded .*SIGCONT"):
+            with pytest.raises(ControlError, match=r"has not responded .* wait .*SIGCONT"):
                 ask(directory, "stop")  # called in the event loop, so that the server stalls
         while "echo" not in await asyncio.to_thread(ask_or_return_error, directory):
             pass
