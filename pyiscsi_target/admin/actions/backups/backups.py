@@ -201,13 +201,14 @@ class ForgetDestination(Action):
             details = ["Its alerts will be cleared, and its backups will not be deleted"]
             changes = (change("removed", f"destination {folder}", details),)
             return Outcome(changes=changes).with_result(folder=str(folder))
+        # This comes first, because only the time of the last backup may reveal a clone's backups.
+        forget_twins(context, config, disputed_backups(config, folder))
         report(config.server.state_dir, folder, forget=True)
         # The destination can be unknown here, because a recovered server may forget one just to
         # remove an unfinished backup from it.
         if folder in known:
             with suppress(NotRunning):
                 ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
-        forget_twins(context, config, disputed_backups(config, folder))
         if is_allowed:
             remove_unfinished(folder)
         line = f"Forgot the destination {folder}. Its backups were not deleted."

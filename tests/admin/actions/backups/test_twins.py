@@ -397,6 +397,19 @@ def test_server_is_refused_after_a_clone_has_deleted_all_of_its_backups(lab):
     assert "also backs up there" in lab.back_up(status=1)
 
 
+def test_second_clone_is_recognized_after_the_first_was_forgotten(lab):
+    with as_clone(lab):
+        lab.back_up("--keep", 1)
+    paste(lab.back_up(status=1))
+    shutil.rmtree(lab.directory.with_name("twin"))
+    copy_lab(lab)
+    with as_clone(lab):
+        lab.back_up()
+    before = lab.backups()
+    assert "also backs up there" in lab.back_up("--keep", 1, status=1)
+    assert lab.backups() == before
+
+
 def test_twin_is_recognized_although_its_clock_is_behind(lab):
     with as_clone(lab):
         lab.back_up()
