@@ -2,7 +2,8 @@
 
 The marker is a file in the state directory, which the operator may delete to serve the disk anyway.
 It is also recorded with the disk's identity, so that it follows a Ceph disk to another gateway,
-which then creates the file in its own state directory.
+which then creates the file in its own state directory. If the image is attached under another name,
+the marker of its former name applies to the new disk.
 
 The records of all disks are in one document. Saving it is the step that marks or releases all disks
 of a restore, so a crash cannot leave only some of them offline.
@@ -33,6 +34,7 @@ from ..util.permissions import open_for_owner
 from ..util.remedy import Remedy
 from ..util.threads import run_in_thread
 from .backend import Backend
+from .identity.detached import is_announced
 from .identity.document import IdentityRecord, Records, RestoreRecord, load_records
 from .identity.records import state_errors
 
@@ -53,10 +55,11 @@ class RestoreMarker:
     Except for `open_store`, all methods block and raise StorageError.
     """
 
-    def __init__(self, backend: Backend) -> None:
-        self._disk, self._records, self._image = backend.name, backend.records, backend.path
+    def __init__(self, backend: Backend, former_name: str | None = None) -> None:
+        self._backend, self._records, self._image = backend, backend.records, backend.path
+        self._disk = former_name or backend.name
         self._format = backend.config.image_format
-        self._file = _marker_file(backend.records.store.directory, backend.name)
+        self._file = _marker_file(backend.records.store.directory, self._disk)
 
     def set(self) -> None:
         """Mark the disk's current image again, for the restore that has marked the disk before."""
@@ -65,10 +68,32 @@ class RestoreMarker:
             self._create(restore_id, _arguments_in(self._file))
 
     def exists(self, *, dry_run: bool = False) -> bool:
-        """Return whether the disk is marked, after reconciling the file with the record.
+        """Return whether the disk is marked. With `dry_run`, nothing is changed."""
+        return any(marker._is_set(dry_run=dry_run) for marker in (self, *self._inherited()))
 
-        With `dry_run`, neither of them is changed.
-        """
+    def _inherited(self) -> list[RestoreMarker]:
+        """Return the `_of_former_names`, unless the disk has a new image at their path."""
+        if not (markers := self._of_former_names()) or self._image is None:
+            return []
+        own = self._records.of(self._disk) or IdentityRecord()
+        has_served_it = own.was_served_writable and own.last_image.path == str(self._image)
+        is_new = not self._image.exists() or is_announced(self._image, self._file.parent)
+        return [] if has_served_it or is_new else markers
+
+    def _of_former_names(self) -> list[RestoreMarker]:
+        """Return the markers of the other disks that last had this image, or its path."""
+        markers = []
+        with self._errors(), suppress(DamagedState):
+            for name, record in self._records.marked().items():
+                if self._image and name != self._disk:
+                    last = record.last_image
+                    is_same_file = last.file is not None and last.file == file_mark(self._image)
+                    if is_same_file or last.path == str(self._image):
+                        markers.append(RestoreMarker(self._backend, name))
+        return markers
+
+    def _is_set(self, *, dry_run: bool) -> bool:
+        """Return whether the name is marked, after reconciling the file with the record."""
         with self._errors():
             record = self._stored_record()
             has_file = os.path.exists(self._file)
@@ -111,7 +136,7 @@ class RestoreMarker:
                 await store.close()
                 raise
             await store.close()
-        raise self.interruption()
+        raise await run_in_thread(self.interruption)
 
     def require_servable(self) -> None:
         """Raise the error with which `open_store` would keep the disk offline. Changes nothing."""
@@ -127,14 +152,18 @@ class RestoreMarker:
 
     def interruption(self) -> StorageError:
         """Return the error that keeps the disk offline. Its remedy repeats the restore."""
-        remedy = _remedy(self._records.store, self._disk)
+        marker = next((other for other in self._inherited() if other._is_set(dry_run=True)), self)
+        remedy = _remedy(self._records.store, marker._disk)
         source = remedy.arguments.get("folder") or "a backup"
+        advice = "restore it again"
         if "snapshot" in remedy.arguments:
             source = f'snapshot "{remedy.arguments["snapshot"]}"'
+        elif marker is not self:  # the backup has no copy of a disk with the new identity
+            advice = f'detach it, and restore its former disk "{marker._disk}" again'
         return RestoreInterrupted(
             StorageFault.INVALID,
-            f"restoring it from {source} was interrupted; restore it again, or delete"
-            f" {self._file} to serve it as it is",
+            f"restoring it from {source} was interrupted; {advice}, or delete"
+            f" {marker._file} to serve it as it is",
         ).with_remedy(remedy)
 
     def _stored_record(self) -> RestoreRecord | None:
@@ -199,6 +228,7 @@ def remove_markers(markers: Sequence[RestoreMarker]) -> None:
     if not markers:
         return
     first = markers[0]
+    markers = [*markers, *(former for marker in markers for former in marker._of_former_names())]
     with first._errors():
         completed = {}
         for marker in markers:
@@ -239,9 +269,15 @@ def _remedy(state: StateReader, disk: str) -> Remedy:
 
 def _disks_of(restore_id: str | None, records: Records) -> list[str]:
     """Return the current names of the disks of a restore."""
+    restored = [
+        name
+        for name, record in records.items()
+        if record.restore and record.restore.id == restore_id
+    ]
+    paths = {records[name].last_image.path for name in restored} - {None}
     names = []
     for name, record in records.items():
-        if record.restore and record.restore.id == restore_id and record.detached is None:
+        if record.detached is None and (name in restored or record.last_image.path in paths):
             names.append(name)
     return names
 

@@ -30,9 +30,11 @@ from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
+from ...storage.blocks.chain import MAX_DEPTH, MissingParent
 from ...storage.dirty_bitmap import BLOCK_BYTES
 from ...storage.file.locks import Locks, replace_file
 from ...storage.file.new_file import TEMPORARY_PREFIX
+from ...storage.images.orphans import parent_of
 from ...storage.images.snapshots import drop_unfinished, mapped_errors
 from ...storage.space import RESERVE_BYTES, SpacePlan
 from ...storage.vhdx.journal.file import discard_journal
@@ -192,6 +194,8 @@ async def _examine(
         if lost:
             raise ControlError(f'disk "{disk.name}" was not changed: {lost[0]}; see `status`')
     has_lost_parent = bool(lost) and all(file.is_parent for file in lost)
+    if not disk.unit.store.is_ready:  # a restore marker hides the error of opening the disk
+        has_lost_parent |= await run_in_thread(partial(_lacks_parent, disk))
     response = RestoreDiskResponse(
         users=initiators_of(disk.unit),
         harmful=_why_not_restorable(disk, request),
@@ -203,6 +207,17 @@ async def _examine(
         spare_bytes = max(0, await run_in_thread(room.plan.spare_bytes))
         response.spare_blocks = spare_bytes // Estimate(disk.unit.store, room).unit_bytes
     return response
+
+
+def _lacks_parent(disk: ServedDisk) -> bool:
+    """Return whether a file is missing from the chain of a disk's image. Blocking."""
+    image = disk.path
+    try:
+        for _ in range(MAX_DEPTH):
+            image = image and parent_of(image, disk.config.image_format, strict=True)
+    except (OSError, StorageError) as error:
+        return isinstance(error, MissingParent)
+    return False
 
 
 async def _replace_image(disk: ServedDisk, name: str) -> Json:

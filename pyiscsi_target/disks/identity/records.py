@@ -131,6 +131,16 @@ class DiskRecords:
             name for name, record in entries if device.matches(record.last_image.device_identity)
         ]
 
+    def marked(self) -> Records:
+        """Return the entries that record a restore marker. Blocking. Raises StateError."""
+        with self._lock:
+            entries = self._entries().items()
+        return {
+            name: entry
+            for name, entry in entries
+            if entry.restore and entry.restore.marker is not None
+        }
+
     def change(self, disk: str, changes: IdentityRecord) -> None:
         """Update a disk's entry, now or with its batch. Blocking. Raises StateError."""
         with self._lock:
