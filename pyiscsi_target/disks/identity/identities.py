@@ -24,7 +24,8 @@ from ...scsi.identifiers import (
     seed_of_new_disk,
 )
 from ...state.store import StateError, StateStore, is_in_use
-from ...storage.schemes import NO_DISC
+from ...storage.images.orphans import parent_of
+from ...storage.schemes import NO_DISC, image_path
 from ...util.threads import run_in_thread
 from .detached import detachment_of, is_same_file
 from .document import DOCUMENT, Detachment, IdentityRecord, changing_records, parse_record
@@ -88,7 +89,12 @@ def record_image(name: str, disk: DiskConfig, directory: Path, targets: Sequence
         return
     with closing(StateStore(directory)) as store, changing_records(store) as records:
         if name not in records:
-            return
+            # The disk was never served, but only a record protects its parents if it is unplugged.
+            file = image_path(disk.path, Path())
+            if file is None or not (disk.differencing_of or parent_of(file, disk.image_format)):
+                return
+            records[name] = _new_record(secrets.randbits) | IdentityRecord(unconfirmed=True)
+            records[name] |= IdentityRecord(image=describe_image(disk.path, directory))
         image, recorded = mark_image(disk.path, directory), records[name].last_image
         if disk.is_backed_up:
             file = Path(image.path) if image.file and image.path else None
