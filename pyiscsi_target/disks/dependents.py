@@ -9,6 +9,8 @@ An image's children are known from three sources:
 A child that can be read is judged by its header. One that cannot, as on an unplugged or hung drive,
 is *absent*, and keeps its recorded parents until `disk delete-image` gives it up.
 
+The other configs that may use the image (`configs_around`) are consulted in the same way.
+
 Only the parent's own directory is read in the caller's thread. Each other one gets a thread, which
 is abandoned if it stalls, because a hung drive must not hold up the disks on another.
 """
@@ -24,6 +26,7 @@ from pathlib import Path
 from threading import Lock, Thread
 from typing import Any, NamedTuple
 
+from ..config.load import ConfigError, load_config
 from ..config.model import Config
 from ..state.store import StateError
 from ..storage.base import StorageError, StorageFault
@@ -31,6 +34,7 @@ from ..storage.blocks.chain import MAX_DEPTH
 from ..storage.formats import ImageFormat, format_of
 from ..storage.images.orphans import FileId, identity, images_in, listed, parent_of, unlocked
 from ..util.shell import join
+from .config_detection import configs_around
 from .identity.known_images import KnownImage, configured_images, former_images, records_of
 
 FindBackup = Callable[[Path], Path | None]
@@ -39,13 +43,15 @@ FindBackup = Callable[[Path], Path | None]
 The function blocks. It is passed down from `backup.originals`, which this package cannot import.
 """
 
-# A directory whose thread reads no image for this long counts as hung. The time is short, because
-# the records protect the parents of its disks anyway.
-STALL_S = 2.0
+# A directory whose thread reads no image for this long counts as hung. A sleeping drive needs
+# several seconds to spin up, and may have a child that no record lists.
+STALL_S = 10.0
+OPENING_STALL_S = 2.0  # with `trusts_records`, because hosts wait for a disk that is being opened
 _START_NEXT_S = 0.05  # if a directory takes longer than this, start on the next one
 
 
-_stalled: dict[Path, Thread] = {}  # by directory, so that a process waits only once for a hung one
+# The thread of each hung directory and the time of its last progress, so that a process waits once.
+_stalled: dict[Path, tuple[Thread, float]] = {}
 
 
 class Link(NamedTuple):
@@ -156,11 +162,22 @@ class Dependents:
             return None
         return f"the state cannot be read ({self._state_error})"
 
-    def is_configured(self, image: Path) -> bool:
-        """Return whether a config has this file, given by its real path, as a disk."""
-        paths = (disk.path for disk in self._known() if not disk.is_detached)
-        # Compare the names first, because another disk's drive may hang.
-        return any(path.name == image.name and path.resolve() == image for path in paths)
+    def config_with(self, image: Path) -> Path | None:
+        """Return a config file that has this image, given by its real path, as a disk."""
+        for lookup in self._lookups(image):
+            for disk in lookup._known():
+                # Compare the names first, because another disk's drive may hang.
+                is_namesake = not disk.is_detached and disk.path.name == image.name
+                if is_namesake and disk.path.resolve() == image:
+                    return disk.config_file or Path("CONFIG")
+        return None
+
+    def searched_directories(self) -> set[Path]:
+        """Return the directories, other than the parent's, in which any child is found."""
+        directories = {disk.path.parent for disk in self._known()}
+        for config in self._configs:
+            directories.update(config.server.disk_folders)
+        return directories
 
     def responsive_disks(self) -> set[str]:
         """Return the disks of the configs that have an image file whose drive does not hang."""
@@ -180,9 +197,12 @@ class Dependents:
         if image_format is ImageFormat.RAW or not image.is_file():
             return []
         real, image_id = image.resolve(), identity(image)
-        indexes = [self._index()]
-        if self._trusts_records:
-            indexes.append(self._survey(self._once(self._by_recorded_parent).get(real, ())))
+        indexes = []
+        for lookup in self._lookups(image):
+            indexes.append(lookup._index())
+            if self._trusts_records:
+                recorded = lookup._once(lookup._by_recorded_parent)
+                indexes.append(lookup._survey(recorded.get(real, ())))
         links: list[Link] = []
         for index in indexes:
             links += index.by_parent.get(image_id, ())
@@ -194,6 +214,20 @@ class Dependents:
             by_child.setdefault(link.child if link.is_absent else identity(link.child), link)
         by_child.pop(image_id, None)
         return sorted(by_child.values(), key=lambda link: link.child)
+
+    def _lookups(self, image: Path) -> list[Dependents]:
+        """Return this lookup, and one for each other config that may use the image."""
+        files = self._once(configs_around, image.parent, image.resolve().parent)
+        others = (self._once(self._lookup_of, file) for file in files)
+        return [self, *filter(None, others)]
+
+    def _lookup_of(self, file: Path) -> Dependents | None:
+        own = {config.source.file.resolve() for config in self._configs if config.source.file}
+        if file.resolve() not in own and self._backup_with(file) is None:
+            with suppress(ConfigError):  # it may have nothing to do with the image
+                configs = [load_config(file)]
+                return Dependents(configs, self._backup_with, trusts_records=self._trusts_records)
+        return None
 
     def _links_in(self, directory: Path, image_format: ImageFormat) -> dict[FileId, list[Link]]:
         """Return the links of the images in a directory, by the `identity` of the parent."""
@@ -232,10 +266,7 @@ class Dependents:
         disks = self._known()
         if self._trusts_records:
             return self._survey([disk for disk in disks if not disk.is_recorded])
-        directories = {disk.path.parent for disk in disks}
-        for config in self._configs:
-            directories.update(config.server.disk_folders)
-        return self._survey(disks, directories)
+        return self._survey(disks, self.searched_directories())
 
     def _survey(self, disks: Collection[KnownImage], searched: Collection[Path] = ()) -> _Index:
         """Examine some disks, and all images in the `searched` directories."""
@@ -247,7 +278,8 @@ class Dependents:
             directory: partial(self._read, survey, directory, found, directory in searched)
             for directory, found in by_directory.items()
         }
-        _run_unless_stalled(calls, survey.progress_s)
+        stall_s = OPENING_STALL_S if self._trusts_records else STALL_S
+        _run_unless_stalled(calls, survey.progress_s, stall_s)
         examined = survey.examined.copy()
         links = survey.links.copy()
         for disk in disks:
@@ -360,13 +392,16 @@ def _recorded_links(disk: KnownImage) -> list[Link]:
 
 
 def _run_unless_stalled(
-    calls: Mapping[Path, Callable[[], None]], progress_s: dict[Path, float]
+    calls: Mapping[Path, Callable[[], None]], progress_s: dict[Path, float], stall_s: float
 ) -> None:
     """Run each directory's call in a thread, and wait for those that keep making progress."""
     threads = {}
     for directory, call in calls.items():
-        if directory in _stalled and _stalled[directory].is_alive():
-            continue
+        if directory in _stalled:
+            earlier, since_s = _stalled[directory]
+            earlier.join(since_s + stall_s - time.monotonic())  # its caller may have waited less
+            if earlier.is_alive():
+                continue
         progress_s[directory] = time.monotonic()
         thread = Thread(target=call, name="children", daemon=True)
         with suppress(RuntimeError):  # at the limit on threads, the directory counts as hung
@@ -375,9 +410,9 @@ def _run_unless_stalled(
             thread.join(_START_NEXT_S)
     for directory, thread in threads.items():
         while thread.is_alive():
-            left_s = progress_s[directory] + STALL_S - time.monotonic()
+            left_s = progress_s[directory] + stall_s - time.monotonic()
             if left_s <= 0:
-                _stalled[directory] = thread
+                _stalled[directory] = thread, progress_s[directory]
                 break
             thread.join(left_s)
 

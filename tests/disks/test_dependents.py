@@ -110,6 +110,7 @@ def hung(monkeypatch, directory):
 
         monkeypatch.setattr(dependents, "parent_of", read)
         monkeypatch.setattr(dependents, "STALL_S", 0)
+        monkeypatch.setattr(dependents, "OPENING_STALL_S", 0)
         yield reads
 
 
@@ -136,6 +137,41 @@ async def test_unplugged_child_keeps_its_parent_until_the_printed_commands_run(s
         await site.succeeds("disk", "delete-snapshot", "one", "data", "--dry-run")
     assert descends_from(site.child, site.snapshot)
     await site.fails("disk", "delete-snapshot", "one", "data")  # the drive is back after all
+
+
+async def test_child_that_was_never_served_keeps_its_parent_after_it_is_detached(site):
+    site.directory.joinpath("state").mkdir(exist_ok=True)
+    await site.succeeds("disk", "snapshot", "one", "data")
+    create_child(site.child, site.snapshot, parent_folders=None)
+    await site.succeeds("disk", "attach", site.child, "--no-target")
+    await site.succeeds("disk", "detach", "child")
+    with site.unplugged():
+        await paste_commands(await site.fails("disk", "delete-snapshot", "one", "data"))
+        await site.succeeds("disk", "delete-snapshot", "one", "data", "--dry-run")
+
+
+async def test_deletion_waits_for_a_drive_that_an_opening_has_given_up_on(site, monkeypatch):
+    await site.succeeds("disk", "snapshot", "one", "data")
+    create_child(site.child, site.snapshot, parent_folders=None)
+    config = config_of(site.directory, disks={"child": {"path": str(site.child)}})
+    has_spun_up, parent_of = threading.Event(), dependents.parent_of
+
+    def read(image, *arguments, **options):
+        if image == site.child:
+            has_spun_up.wait()
+        return parent_of(image, *arguments, **options)
+
+    monkeypatch.setattr(dependents, "parent_of", read)
+    monkeypatch.setattr(dependents, "OPENING_STALL_S", 0)
+    monkeypatch.setattr(dependents, "STALL_S", 600)
+    try:
+        opening = dependents.Dependents([config], trusts_records=True)
+        assert site.child not in opening.children_of(site.snapshot)
+    finally:
+        spin_up = threading.Timer(0.1, has_spun_up.set)
+        spin_up.start()
+    assert site.child in dependents.Dependents([config]).children_of(site.snapshot)
+    spin_up.join()
 
 
 @pytest.mark.slow

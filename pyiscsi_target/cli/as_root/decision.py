@@ -22,8 +22,13 @@ from pathlib import Path
 
 import click
 
-from ...admin.control.config_detection import CONFIG_SUFFIXES
 from ...admin.hosting.grants.root import RootGrants
+from ...disks.config_detection import (
+    CONFIG_SUFFIXES,
+    CONFIG_VARIABLE,
+    from_environment,
+    service_configs,
+)
 from ...linux.accounts import Account
 from ...linux.debian_service import Service, service_of
 from ...linux.walk import belongs_to
@@ -104,8 +109,8 @@ def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Servic
 def _redirect_default_config(local: Sequence[Path], service: Service) -> None:
     """Let the service's user find the configs that root sees in the environment or directory."""
     candidates = [_direct_path(config, service) for config in local]
-    if config_file.from_environment() is not None:
-        os.environ[config_file.CONFIG_VARIABLE] = str(candidates[0])
+    if from_environment() is not None:
+        os.environ[CONFIG_VARIABLE] = str(candidates[0])
     # Root has found no local config. Skip that search, or the service's user would mistake any file
     # that it cannot read for a config.
     elif not local:
@@ -292,12 +297,12 @@ def _uses_default_config(line: _CommandLine) -> bool:
 def _default_configs(line: _CommandLine, local: Sequence[Path]) -> list[Path]:
     """Return the configs that a command may use if it specifies none."""
     if line.name in ("serve", "init"):  # these commands create a missing config
-        return [config_file.from_environment() or config_file.DEFAULT_CONFIG]
+        return [from_environment() or config_file.DEFAULT_CONFIG]
     if local:
         return list(local)
     if line.name in ("backups list", "backups verify") and line.values.get("folder"):
         return []  # these commands also work without a config
-    return list(config_file.service_configs())
+    return list(service_configs())
 
 
 def _local_configs(services: Sequence[Service]) -> list[Path]:
@@ -306,7 +311,7 @@ def _local_configs(services: Sequence[Service]) -> list[Path]:
     Files that belong to a service are not read, because this process is still root.
     """
     has_default = os.path.lexists(config_file.DEFAULT_CONFIG)
-    if config_file.from_environment() is None and not has_default:
+    if from_environment() is None and not has_default:
         # `local_candidates` would read the files in this directory to find out which are configs.
         # Root must not read a service's files, so assume that those are configs.
         services_files = _services_files(services)

@@ -3,7 +3,6 @@
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -52,7 +51,6 @@ from .config_file import (
     image_config_argument,
     is_file,
 )
-from .dependents import dependents_for
 from .options import INITIATOR_NAME, Parsed, parent_folders_option
 from .output import HINT, echo, inform, notice, on_terminal, print_table, progress_bar
 from .results import add_result, json_result, wants_json
@@ -116,16 +114,7 @@ def command_of(action: type[Action]) -> click.Command:
                 config, None, parent_folders, dry_run, inform, progress_bar, sys.stderr.isatty()
             )
         else:
-            dependents = partial(dependents_for, [*map(Path, disks)])
-            context = ImageFiles(
-                Path(),
-                None,
-                parent_folders,
-                dry_run,
-                inform,
-                names=disks,
-                find_dependents=dependents,
-            )
+            context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
         try:
             run_action(wanted, context)
         except ExpectedError:

@@ -14,7 +14,6 @@ A config that is not on the command line is reported before it is used, if stder
 
 import errno
 import os
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -23,15 +22,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from ...admin.actions.configs import listed
-from ...admin.control.config_detection import (
-    CONFIG_SUFFIXES,
-    configs_in,
-    configs_with,
-    is_config,
-    server_configs,
-)
 from ...config.iscsi_names import PREFIXES
 from ...config.load import ConfigError, load_config
+from ...disks.config_detection import (
+    CONFIG_SUFFIXES,
+    CONFIG_VARIABLE,
+    configs_in,
+    configs_with,
+    from_environment,
+    is_config,
+    server_configs,
+    service_configs,
+)
 from ...linux import debian_service
 from ...privileges.channel import has_root_parent
 from ...storage.base import StorageError
@@ -46,7 +48,6 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 DEFAULT_CONFIG = Path("config.toml")
-CONFIG_VARIABLE = "PYISCSI_TARGET_CONFIG"
 _FROM_OPTION = f"{__name__}.option"  # the key of --config's value in `Context.meta`
 
 
@@ -70,25 +71,11 @@ def fix_candidates(local: Sequence[Path], *, with_services: bool) -> None:
     _fixed = _FixedCandidates(local, with_services)
 
 
-def from_environment() -> Path | None:
-    value = os.environ.get(CONFIG_VARIABLE)
-    return Path(value) if value else None
-
-
 def _candidates() -> list[Path]:
     """Return the configs that an omitted CONFIG can mean. It is ambiguous if there are several."""
     if _fixed is not None and not _fixed.with_services:
         return local_candidates()
     return local_candidates() or [*service_configs()]
-
-
-def service_configs() -> dict[Path, str]:
-    """Return the names of the installed services by their configs."""
-    if sys.platform != "win32":
-        return {debian_service.CONFIG: debian_service.NAME} if debian_service.is_installed() else {}
-    from ...windows import services
-
-    return {service.config: service.name for service in services.installed_services()}
 
 
 def local_candidates() -> list[Path]:

@@ -16,10 +16,14 @@ from ...admin.actions.disks.new_image import require_constant_parent
 from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
 from ...admin.actions.inventory import current_status
 from ...admin.control.command_line import command_line
-from ...admin.control.config_detection import configs_with, disks_by_file
 from ...admin.jobs.backup_client import server_reserves
-from ...config.load import ConfigError, load_config
+from ...backup.originals import original_with
+from ...config.load import load_config
+from ...config.model import Config
 from ...config.values import format_size
+from ...disks.config_detection import configs_with, disks_by_file
+from ...disks.dependents import Dependents
+from ...disks.kept_parents import keep_parent
 from ...storage.base import BackingStore, Finding, Fix, ImageKind, StorageError, StorageFault
 from ...storage.block_sizes import partitioned_block_size
 from ...storage.ceph.disk import CephDisk
@@ -51,8 +55,7 @@ from ...util.files import remove, require_closed
 from ...util.rounding import round_up
 from ..common import completion
 from ..common.backup_guard import protect_images, reject_original, why_unchangeable
-from ..common.config_file import find_config, image_config_argument
-from ..common.dependents import dependents_for
+from ..common.config_file import image_config_argument
 from ..common.options import (
     DISK_SIZE,
     KINDS,
@@ -66,7 +69,7 @@ from ..common.options import (
     sector_size_option,
     warn_of_name,
 )
-from ..common.output import echo, echo_json, json_option, progress_bar
+from ..common.output import echo, echo_json, inform, json_option, progress_bar
 from ..common.results import add_result, json_result
 from .by_name import Image, find_image, image_argument
 
@@ -120,7 +123,7 @@ def create(
     if parent_name is not None:
         found = find_image(parent_name, config, parent_folders)
         parent, parent_folders = found.path, found.parent_folders
-        _require_constant(parent, found.config or config or find_config())
+        require_constant_parent(_given(config), parent)
     kind = (
         KINDS[kind_name] if kind_name else ImageKind.DIFFERENCING if parent else ImageKind.DYNAMIC
     )
@@ -129,7 +132,7 @@ def create(
     protect_images(path)
     if force:
         require_no_snapshot(path)
-        dependents_for([path], config).require_unneeded(path)
+        Dependents(_given(config), original_with).require_unneeded(path)
     if kind is ImageKind.DIFFERENCING:
         if parent is None:
             raise click.UsageError("a differencing disk needs a --parent")
@@ -168,16 +171,12 @@ def create(
     warn_of_name(path, image_format)
     if parent is not None:
         _warn_of_folder(path, parent)
+        keep_parent(parent, path, _given(config), inform)
 
 
-def _require_constant(parent: Path, file: Path | None) -> None:
-    """Raise StorageError if the config `file`, or one next to the parent, serves that writable."""
-    configs = [config for _, config in configs_with([parent])]
-    if file is not None:
-        with suppress(ConfigError):  # the command works without a config
-            configs.append(load_config(file))
-    for config in configs:
-        require_constant_parent(config, parent)
+def _given(file: Path | None) -> list[Config]:
+    """Return the config on the command line, if any. Guards find the other configs themselves."""
+    return [] if file is None else [load_config(file)]
 
 
 def _warn_of_folder(path: Path, parent: Path) -> None:
@@ -262,7 +261,7 @@ def convert(
     protect_images(target)
     if force:
         require_no_snapshot(target)
-        dependents_for([target], config).require_unneeded(target)
+        Dependents(_given(config), original_with).require_unneeded(target)
     reserves = server_reserves(load_config(image.config), target) if image.config else {}
     space = SpacePlan(target, "the copy", reserves)
     disk = image.open(source_format, _SOURCE_FORMAT, login)
@@ -637,7 +636,7 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
         parents = ancestors(image.path, image.parent_folders)
     changed = [*parents[:1], image.path]
     protect_images(*reversed(changed))
-    dependents = dependents_for(changed, config)
+    dependents = Dependents(_given(config), original_with)
     for file in changed:
         require_no_snapshot(file)
         dependents.require_unneeded(file, but=[image.path])

@@ -8,8 +8,8 @@ from pathlib import Path
 import click
 
 from ... import log
-from ...admin.control.config_detection import is_config
 from ...config.load import load_config
+from ...disks.config_detection import is_config
 from ...util.files import remove
 from ..common.config_file import ReadablePath, config_option, environment_config, given_config
 from ..common.container import record_state_dir, volume

@@ -26,7 +26,6 @@ from ...admin.actions.disks.previous_settings import new_disks
 from ...admin.actions.inventory import named_initiators
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
-from ...admin.control.config_detection import configs_with, disks_by_file, server_configs
 from ...admin.control.names import DEFAULT_AUTHORITY
 from ...config.editing.access_edits import entries_of
 from ...config.editing.create import (
@@ -39,6 +38,7 @@ from ...config.editing.edit import ConfigEdit, add_disk, add_lun, edit_config, s
 from ...config.load import ConfigError, config_error, load_config
 from ...config.model import Config, InitiatorRule
 from ...config.values import User, parse_endpoint
+from ...disks.config_detection import configs_with, disks_by_file, server_configs, service_configs
 from ...iscsi.constants import ISCSI_PORT
 from ...linux.socket_owner import in_user_namespace
 from ...server.local_addresses import in_container
@@ -47,7 +47,7 @@ from ...storage.schemes import image_path
 from ...util import shell
 from ...util.os_errors import reason
 from ..common.backup_guard import reject_original
-from ..common.config_file import DEFAULT_CONFIG, service_configs
+from ..common.config_file import DEFAULT_CONFIG
 from ..common.container import volume
 from ..common.output import inform
 

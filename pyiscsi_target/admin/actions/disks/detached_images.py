@@ -8,6 +8,7 @@ from typing import TypedDict
 
 from ....config.load import ConfigError, disk_files
 from ....config.model import Config
+from ....disks.config_detection import server_configs
 from ....disks.dependents import Dependents
 from ....disks.identity.detached import DetachedImage, recorded_images
 from ....log import iso_time
@@ -20,7 +21,6 @@ from ....storage.images.snapshots import list_snapshots
 from ....storage.schemes import image_path
 from ....util.os_errors import reason
 from ...control.applied_config import running_config
-from ...control.config_detection import server_configs
 
 
 class DetachedImageInfo(TypedDict):
@@ -122,6 +122,9 @@ class DetachedImages:
                     return f"{other} uses it"
             except ConfigError:
                 return f"{other} may use it, but cannot be read"
+        for file in files.values():
+            if user := self._dependents.config_with(file.resolve()):
+                return f"{user} uses it"
         return None
 
 

@@ -6,6 +6,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from ....backup.originals import original_with
 from ....config.model import Config, DiskConfig
 from ....disks.dependents import Dependents
 from ....disks.file_checks import require_resizable
@@ -31,10 +32,9 @@ class ImageFiles(ActionContext):
     """Presents the files in `names` as the disks of a config whose server is not running."""
 
     names: Sequence[str] = ()
-    find_dependents: Callable[[], Dependents] = Dependents
 
     def dependents(self, config: Config) -> Dependents:
-        return self.find_dependents()
+        return Dependents((), original_with)
 
     def load(self) -> Config:
         files = {name: str(Path(name).absolute()) for name in self.names}
@@ -64,7 +64,7 @@ class ImageFiles(ActionContext):
         model = SnapshotRequest if request in CHANGES else ChangeSnapshotRequest
         wanted = model.model_validate(arguments)
         with ExitStack() as held:
-            files = _Files(wanted.disks, held, self.parent_folders, self.find_dependents)
+            files = _Files(wanted.disks, held, self.parent_folders)
             if isinstance(wanted, ChangeSnapshotRequest):
                 return run_inline(change_labels(files, wanted))
             # Run without an event loop, which would keep Ctrl-C from interrupting a long copy.
@@ -92,13 +92,8 @@ class _Files:
     validator_ports: Collection[str] = ()
 
     def __init__(
-        self,
-        names: Sequence[str],
-        held: ExitStack,
-        parent_folders: ParentFolders,
-        find_dependents: Callable[[], Dependents],
+        self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders
     ) -> None:
-        self._find_dependents = find_dependents
         self._held = held
         self._locks = held.enter_context(Locks())
         self._parent_folders = parent_folders
@@ -127,7 +122,7 @@ class _Files:
             return store.size_bytes
 
     def dependents(self) -> Dependents:
-        return self._find_dependents()
+        return Dependents((), original_with)
 
     def size_bytes(self, disk: str) -> int | None:
         return self._sizes_bytes.get(disk)

@@ -8,11 +8,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ....backup.destination import Backup
+from ....backup.originals import original_with
 from ....config.editing.create import NewDisk, is_taken, numbers
 from ....config.editing.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.values import format_size
+from ....disks.config_detection import configs_with
 from ....disks.dependents import Dependents
 from ....disks.file_checks import parent_warning
 from ....disks.identity.detached import (
@@ -45,7 +47,6 @@ from ....util.errors import ErrorKind, UsageError
 from ....util.remedy import Remedy
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
-from ...control.config_detection import configs_with
 from ...hosting.grants.plan import Needs
 from ...jobs.backup_client import create_state_dir, server_reserves
 from ..configs import relative_path
@@ -105,7 +106,8 @@ def new_disk(
     _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
     block_size = store.capabilities.logical_block_bytes
     image_format = FORMATS[format_name] if format_name else format_of(image)
-    if not ignore_children and (children := Dependents().children_of(image, image_format)):
+    dependents = Dependents((), original_with, trusts_records=True)  # as the server will check
+    if not ignore_children and (children := dependents.children_of(image, image_format)):
         inform(logging.WARNING, parent_warning(image, children))
     if image_format is ImageFormat.RAW:
         found = partitioned_block_size(image)

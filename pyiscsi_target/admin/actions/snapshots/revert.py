@@ -10,18 +10,22 @@ from pydantic import Field
 from ....config.disk_groups import companions, disk_groups
 from ....config.model import Config
 from ....config.values import format_size
+from ....disks.config_detection import configs_using
+from ....disks.reservations import decode_record
 from ....server.reload.change import Predicate, Subject
 from ....state.store import is_in_use
+from ....storage.images.snapshot_marks import read_label
 from ....storage.images.snapshots import (
     existing_snapshot,
     snapshot_size,
 )
-from ....util.errors import ErrorKind, ExpectedError
+from ....util.errors import ErrorKind, ExpectedError, Undecided
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
 from ...control.responses import SnapshotReservations, SnapshotResponse
 from ...handlers.snapshot_request import ChangedDisks
 from ..action import Button, Force, FormField
+from ..configs import find_disk
 from ..context import ActionContext, Outcome, change
 from ..disks.image_files import ImageFiles
 from ..disks.silent_sessions import find_silent_sessions, wait_for_silent_sessions
@@ -30,7 +34,7 @@ from ..disks.snapshot_selection import (
     snapshot_sets,
 )
 from ..disks.stale_hosts import with_stale_hosts
-from ..disks.together import Alone, split_refusal, warn_if_incomplete
+from ..disks.together import Alone, repeated, split_refusal, warn_if_incomplete
 from .action import SnapshotAction
 
 _CHECKPOINTS_SWITCH = "The nodes will resume from checkpoints, so restore the reservations too"
@@ -72,6 +76,9 @@ class RevertToSnapshot(SnapshotAction):
     alone: Alone = False
 
     def check(self, context: ActionContext, config: Config, images: Mapping[str, Path]) -> None:
+        if isinstance(context, ImageFiles):
+            for image in images.values():
+                self._require_no_server(context, image)
         groups = disk_groups(config)
         others = companions(groups, images)
         if self.alone or len(images) + len(others) == 1:
@@ -83,6 +90,21 @@ class RevertToSnapshot(SnapshotAction):
         obstacle = self._why_not_together(affected, sets)
         if others or obstacle:
             raise split_refusal(self, context, [*images], others, obstacle)
+
+    def _require_no_server(self, context: ActionContext, image: Path) -> None:
+        """Raise ExpectedError for a server's image: only its config knows its group and hosts."""
+        for file, config in configs_using(image):
+            served = ActionContext(file, dry_run=context.dry_run)
+            if all(find_disk(config, disk) for disk in self.disks):
+                self.check(served, config, images_with_snapshots(config, file, self.disks))
+            remedy = repeated(self, served, "Restore")
+            raise Undecided(f"Nothing was restored, because {file} uses {image}. Run: {remedy}")
+        label = read_label(existing_snapshot(image, self.snapshot))
+        if decode_record(label.reservations) is not None and not self.alone:
+            raise Undecided(
+                f"Nothing was restored, because a server took this snapshot of {image}. Add its"
+                " --config, or --alone to ignore that server's other disks and its hosts."
+            )
 
     def _why_not_together(
         self, groups: Sequence[set[str]], sets: Sequence[Sequence[str]]

@@ -2,25 +2,31 @@
 
 Initiators control the content of disks, so content alone never makes a file a config: a file with
 an image suffix, or one that has been served before, is always a disk.
+
+`configs_around` answers which configs may use an image. Its search reaches shared directories, and
+so the files of other users. Use its answer to refuse a change, but never to choose a config.
 """
 
 import os
 import re
+import sys
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ...config.load import ConfigError, disk_files, load_config, read_content
-from ...config.model import Config
-from ...config.pipe import is_pipe
-from ...disks.identity.document import DOCUMENT
-from ...disks.identity.images import KnownDisks
-from ...state.store import StateError
-from ...storage.schemes import image_path
-from ...storage.text_file import is_text_file
-from ...util.user_text import TextFileError, decode_text
+from ..config.load import ConfigError, disk_files, load_config, read_content
+from ..config.model import Config
+from ..config.pipe import is_pipe
+from ..linux import debian_service
+from ..state.store import StateError
+from ..storage.schemes import image_path
+from ..storage.text_file import is_text_file
+from ..util.user_text import TextFileError, decode_text
+from .identity.document import DOCUMENT
+from .identity.images import KnownDisks
 
+CONFIG_VARIABLE = "PYISCSI_TARGET_CONFIG"
 SUFFIX = ".toml"
 CONFIG_SUFFIXES = (SUFFIX, ".conf", ".cfg", ".config")
 # The tables of a config, including misspellings such as [disk.data] and [Targets."iqn..."].
@@ -81,6 +87,38 @@ def _may_be_config(path: Path) -> bool:
         return is_toml or (bool(_TABLE_HEADER.search(text)) and is_config(path))
     has_table = any(re.fullmatch(_TABLES, key, re.IGNORECASE) for key in keys)
     return (has_table and is_config(path)) or (is_toml and not keys)
+
+
+def from_environment() -> Path | None:
+    value = os.environ.get(CONFIG_VARIABLE)
+    return Path(value) if value else None
+
+
+def service_configs() -> dict[Path, str]:
+    """Return the names of the installed services by their configs."""
+    if sys.platform != "win32":
+        return {debian_service.CONFIG: debian_service.NAME} if debian_service.is_installed() else {}
+    from ..windows import services
+
+    return {service.config: service.name for service in services.installed_services()}
+
+
+def configs_around(*directories: Path) -> list[Path]:
+    """Return the default configs, and those in and above the directories of images. Blocking."""
+    searched = {Path()}
+    for directory in directories:
+        for path in (Path(os.path.abspath(directory)), Path(os.path.realpath(directory))):
+            searched.update((path, *path.parents))
+    files = [*filter(None, [from_environment()]), *service_configs()]
+    for directory in sorted(searched):
+        files += server_configs(directory)
+    real_paths = {os.path.realpath(file): file.absolute() for file in files}
+    return [file for file in real_paths.values() if os.path.isfile(file)]
+
+
+def configs_using(image: Path) -> Iterator[tuple[Path, Config]]:
+    """Yield those of `configs_around` that have this image as a disk. Blocking."""
+    return configs_with([image], configs_around(image.parent, image.resolve().parent))
 
 
 def configs_with(

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.admin.control.config_detection import is_config
 from pyiscsi_target.config.load import ConfigError, load_config
+from pyiscsi_target.disks.config_detection import is_config
 
 TEXT = '[disks.a]\npath = "ram:"\nsize = "1 MiB"\n'
 SECTOR = 512

@@ -1,0 +1,152 @@
+"""Guards find a lab's config from anywhere above an image, and from the default config."""
+
+import shlex
+
+import pytest
+
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.config_detection import CONFIG_VARIABLE
+from pyiscsi_target.storage.images.snapshot_marks import read_label, replace_label
+from tests.support.frontends.commands import fails, succeeds
+from tests.support.servers.live import MIB, config_of, serving
+
+
+async def new_lab(directory, images):
+    """Return the config of a stopped lab, whose two disks have the snapshot "monday"."""
+    for path in (directory, directory / "state", images):
+        path.mkdir(parents=True, exist_ok=True)
+    disks = {name: {"path": str(images / f"{name}.vhd")} for name in ("data", "logs")}
+    for disk in disks.values():
+        await succeeds("disk", "create", disk["path"], "--size", MIB)
+    config_of(directory, disks=disks)
+    file = directory / "config.toml"
+    await succeeds("disk", "snapshot", "monday", "--config", file)
+    return file
+
+
+@pytest.fixture
+async def images(tmp_path, monkeypatch):
+    """The current directory, which has a lab's images, and is two levels below its config."""
+    images = tmp_path / "lab" / "disks" / "sql"
+    await new_lab(tmp_path / "lab", images)
+    monkeypatch.chdir(images)
+    return images
+
+
+@pytest.fixture
+def other(tmp_path):
+    """The config of a second lab."""
+    (tmp_path / "other").mkdir()
+    config_of(tmp_path / "other", disks={"own": {"path": "own.img", "size": MIB}})
+    return tmp_path / "other" / "config.toml"
+
+
+async def paste(text):
+    await succeeds(*shlex.split(text.partition("pyiscsi-target ")[2].splitlines()[0]))
+
+
+async def test_restore_of_one_file_gets_the_refusal_of_its_group(images):
+    refusal = await fails("disk", "restore", "monday", "data.vhd", status=2)
+    assert 'disk "logs"' in refusal
+    await paste(refusal.partition("together")[2])
+
+
+@pytest.mark.parametrize("words", [("data.vhd", "logs.vhd"), ("data.vhd", "--alone")])
+async def test_restore_of_files_needs_the_config_that_knows_their_hosts(images, words):
+    refusal = await fails("disk", "restore", "monday", *words, status=2)
+    assert f"--config {images.parents[1] / 'config.toml'}" in refusal
+    await paste(refusal)
+
+
+async def test_snapshot_of_an_unknown_server_needs_its_config_or_alone(tmp_path):
+    file = await new_lab(tmp_path / "lab", tmp_path / "drive")
+    restore = "disk", "restore", "monday", tmp_path / "drive" / "data.vhd"
+    assert "--config, or --alone" in await fails(*restore, status=2)
+    assert 'disk "logs"' in await fails(*restore, "--config", file, status=2)
+    await succeeds(*restore, "--alone")
+
+
+async def test_writable_disk_cannot_become_a_parent(images, other):
+    refusal = await fails("disk", "create", "test.vhd", "--parent", "data.vhd", status=1)
+    assert f"--config {images.parents[1] / 'config.toml'}" in refusal
+    attach = "disk", "attach", other.with_name("test.vhd"), "--create", "--parent", "data.vhd"
+    assert 'disk "data"' in await fails(*attach, "--config", other, status=1)
+
+
+async def test_image_in_a_backup_can_become_a_parent(images, tmp_path):
+    await succeeds(
+        "backup", images.parents[1] / "config.toml", tmp_path / "vault", "--format", "vhdx"
+    )
+    (parent,) = tmp_path.glob("vault/*/*/data.vhdx")
+    await succeeds("disk", "create", tmp_path / "child.vhdx", "--parent", parent)
+
+
+@pytest.mark.parametrize("is_below_config", [True, False])
+async def test_parent_of_another_labs_disk_is_not_served(tmp_path, monkeypatch, is_below_config):
+    file = await new_lab(tmp_path / "lab", tmp_path / "lab" / "disks")
+    gold = tmp_path / "lab" / "disks" / "gold.vhd"
+    if not is_below_config:
+        gold = tmp_path / "drive" / "gold.vhd"
+        gold.parent.mkdir()
+        monkeypatch.setenv(CONFIG_VARIABLE, str(file))
+    child = tmp_path / "usb" / "child.vhd"
+    await succeeds("disk", "create", gold, "--size", MIB)
+    await succeeds("disk", "attach", child, "--create", "--parent", gold, "--config", file)
+    result = await succeeds("init", gold.with_suffix(".toml"), "--disk", gold)
+    assert f"is the parent of {child}" in result.output
+    async with serving(
+        config_of(gold.parent, disks={"gold": {"path": str(gold)}}), gold.parent
+    ) as live:
+        live.allowed_error = "disk_not_ready"
+        assert f"is the parent of {child}" in live.app._disks.not_ready()["gold"]
+
+
+async def test_detached_image_that_a_config_above_it_uses_is_not_deleted(tmp_path, other):
+    image = tmp_path / "drive" / "disks" / "x.vhd"
+    await succeeds("disk", "attach", image, "--create", "--size", MIB, "--config", other)
+    async with serving(load_config(other), other.parent):
+        await succeeds("disk", "detach", "x", "--config", other)
+    config_of(tmp_path / "drive", disks={"x": {"path": str(image)}})
+    delete = "disk", "delete-image", "x", "--confirm", "x", "--config", other
+    assert "drive/config.toml uses it" in await fails(*delete, status=1)
+
+
+# Children of scheduled snapshots
+
+
+@pytest.fixture
+def scheduled(images, tmp_path, monkeypatch):
+    """The lab's snapshots, as a job has taken them."""
+    monkeypatch.chdir(tmp_path)
+    snapshots = sorted(images.glob("*@monday.vhd"))
+    for snapshot in snapshots:
+        replace_label(snapshot, read_label(snapshot)._replace(job="hourly"))
+    return snapshots
+
+
+def exemptions(snapshots):
+    return [(read_label(path).job, read_label(path).exempt_from) for path in snapshots]
+
+
+@pytest.mark.parametrize("road", ["create", "attach", "config"])
+async def test_child_that_the_job_cannot_find_exempts_the_snapshot(scheduled, other, road):
+    child, parent = other.with_name("child.vhd"), scheduled[0]
+    if road == "config":
+        disks = {"child": {"path": str(child), "differencing_of": str(parent)}}
+        async with serving(config_of(other.parent, disks=disks), other.parent):
+            pass
+    else:
+        words = ["--create"] if road == "attach" else []
+        result = await succeeds("disk", road, child, *words, "--parent", parent, "--config", other)
+        assert 'Job "hourly" will now keep' in result.output
+    assert exemptions(scheduled) == [("", "hourly")] * 2
+
+
+async def test_child_that_the_job_can_find_exempts_nothing(scheduled, images, tmp_path, other):
+    file, parent = tmp_path / "lab" / "config.toml", scheduled[0]
+    await succeeds("disk", "create", images / "child.vhd", "--parent", parent)
+    attach = "disk", "attach", "--create", "--parent", parent
+    await succeeds(*attach, other.with_name("child.vhd"), "--config", other, "--dry-run")
+    await succeeds(*attach, tmp_path / "usb" / "child.vhd", "--config", file)
+    await succeeds("disk", "create", tmp_path / "usb" / "second.vhd", "--parent", parent)
+    assert exemptions(scheduled) == [("hourly", "")] * 2
