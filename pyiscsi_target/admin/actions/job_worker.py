@@ -31,6 +31,7 @@ from .all import action_of
 from .backups.backup import BackUp, FullReadReason
 from .backups.backups import VerifyBackups
 from .context import ActionContext
+from .locks import exit_now
 
 _POLL_S = 1.0
 _PROGRESS_S = 0.5
@@ -156,7 +157,7 @@ def _watch_server(cancel: Event) -> None:
     # Use the descriptor, because a pending read of `sys.stdin` would block closing it at exit.
     while os.read(sys.stdin.fileno(), 4096):
         cancel.set()
-    os._exit(1)
+    exit_now(1)
 
 
 def main() -> None:

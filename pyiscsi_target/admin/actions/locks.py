@@ -14,9 +14,10 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NoReturn
 
 from ...config.model import Config
 from ...storage.file.os_lock import try_lock_byte
@@ -77,6 +78,17 @@ def holding_locks(
                 return
         on_busy(busy)
         time.sleep(_POLL_S)
+
+
+def exit_now(status: int) -> NoReturn:
+    """Exit without cleaning up, as if the command had been killed, even if a drive hangs."""
+    # Linux keeps the sockets and locks of an exiting process until it has closed all other files,
+    # which never happens on a hung FUSE file system.
+    for link in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError):
+            if (target := os.readlink(link)).startswith("socket:") or target.endswith(_FILE):
+                os.dup2(os.open(os.devnull, os.O_RDONLY), int(link.name))
+    os._exit(status)
 
 
 def _try_all(state_dir: Path, locks: dict[int, Lock], held: ExitStack) -> Lock | None:

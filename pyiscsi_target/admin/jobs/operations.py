@@ -14,10 +14,12 @@ from typing import Any
 from ..control import ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import OperationRequest, Request, StartOperationRequest
-from .process import ActionRun, RunProgress, RunResult, Worker
+from .process import KILLED, ActionRun, RunProgress, RunResult, Worker
 
 RUNNING_MAX = 8
 FINISHED_MAX = 20  # the oldest result is dismissed first
+CANCEL_S = 30.0  # for a cancelled worker to clean up, which it never does if a drive hangs
+_EXIT_S = 1.0  # for a worker to release its locks before it is killed
 
 
 class _Operation:
@@ -32,6 +34,15 @@ class _Operation:
             return await self.worker.run(run, self._on_progress)
         except RuntimeError as error:  # no thread is available
             return RunResult(errors=[f"it could not be started: {error}"], ending="raised")
+        except asyncio.CancelledError:
+            return KILLED
+
+    def cancel(self) -> None:
+        if not self.worker.is_cancelling:
+            loop = asyncio.get_running_loop()
+            loop.call_later(CANCEL_S, self.worker.close_input)
+            loop.call_later(CANCEL_S + _EXIT_S, self.task.cancel)
+            self.worker.cancel()
 
     def _on_progress(self, progress: RunProgress) -> None:
         self._progress = progress
@@ -101,7 +112,7 @@ class LongOperations:
     async def _cancel(self, request: OperationRequest) -> Json:
         """Ask an operation to stop."""
         if request.id in self._by_id:
-            self._by_id[request.id].worker.cancel()
+            self._by_id[request.id].cancel()
         return {}
 
     async def _dismiss(self, request: OperationRequest) -> Json:

@@ -51,6 +51,7 @@ from .config_file import (
     image_config_argument,
     is_file,
 )
+from .interrupts import second_ctrl_c_exits
 from .options import INITIATOR_NAME, Parsed, parent_folders_option
 from .output import HINT, echo, inform, notice, on_terminal, print_table, progress_bar
 from .results import add_result, json_result, wants_json
@@ -310,6 +311,9 @@ def run_action(action: Action, context: ActionContext) -> None:
     _protect_backups(action, context)
     if isinstance(action, RevertToSnapshot):
         outcome = action.run_after_silent_sessions(context, notice)
+    elif action.command.startswith("backups restore"):
+        with second_ctrl_c_exits():
+            outcome = action.run(context)
     else:
         outcome = action.run(context)
     if wants_json() and not (context.dry_run or isinstance(context, ImageFiles)):

@@ -9,6 +9,7 @@ import pytest
 
 from pyiscsi_target.admin.actions.job_worker import Execution
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.jobs import operations
 from pyiscsi_target.backup.destination import directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
@@ -167,6 +168,17 @@ async def test_cancelled_restore_keeps_the_disk_offline_until_it_is_repeated(pag
     assert (await apply(page, "restore-disk", **request))[0] == 200
     assert (await disk_status(page))["ready"]
     assert await content(page) == (OLD, OLD)
+
+
+async def test_cancelled_restore_that_hangs_is_killed(page, monkeypatch):
+    page.live.allowed_error = "disk_not_ready"
+    monkeypatch.setattr(operations, "CANCEL_S", 0)
+    monkeypatch.setattr(operations, "_EXIT_S", 0)
+    request = {"folder": str(await back_up(page)), "disk": "data"}
+    async with paused(page, monkeypatch, "restoring", "restore-disk", **request) as path:
+        await page.ask(f"{path}/cancel", {})
+        assert (await finished(page))["state"] == "cancelled"
+    await page.live.until(lambda: page.live.events("disk_not_ready"))
 
 
 async def test_cancelled_backup_leaves_only_the_earlier_ones(page, monkeypatch):
