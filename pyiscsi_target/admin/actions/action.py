@@ -138,15 +138,15 @@ Description = Annotated[
     Annotated[str, AfterValidator(check_storable)] | None,
     Field(description="A note for administrators, which initiators do not see."),
 ]
-_ONE_OR_MORE = BeforeValidator(
+ONE_OR_MORE = BeforeValidator(
     lambda value: [value] if isinstance(value, str) else value,
     json_schema_input_type=str | list[str],
 )
 _DISK_OR_LIST = Field(
     alias="disk", description="The name of a disk in the config, or a list of names."
 )
-Disks = Annotated[tuple[Text, ...], Field(min_length=1), _ONE_OR_MORE, _DISK_OR_LIST]
-OptionalDisks = Annotated[tuple[Text, ...], _ONE_OR_MORE, _DISK_OR_LIST, Positional()]
+Disks = Annotated[tuple[Text, ...], Field(min_length=1), ONE_OR_MORE, _DISK_OR_LIST]
+OptionalDisks = Annotated[tuple[Text, ...], ONE_OR_MORE, _DISK_OR_LIST, Positional()]
 Force = Annotated[
     bool, Field(description="Proceed even if initiators are connected or hold a reservation.")
 ]

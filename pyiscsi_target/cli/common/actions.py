@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 import click
-from click.core import ParameterSource
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
@@ -74,11 +73,6 @@ _COMPLETERS: Mapping[str, completion.Completer | None] = {
     "target remove name": completion.targets,
 }
 
-# The advice for commands that users expect to accept several backups.
-_ONE_AT_A_TIME = {
-    "backups delete": "delete one backup at a time",
-}
-
 _MISSING_DISKS = "Missing argument 'DISK...'."
 
 dry_run_option = click.option(
@@ -93,8 +87,6 @@ def command_of(action: type[Action]) -> click.Command:
     def run(
         config: Path | None, dry_run: bool, parent_folders: tuple[Path, ...] = (), **given: Any
     ) -> None:
-        if action.command in _ONE_AT_A_TIME and _has_extra_arguments(config):
-            raise click.UsageError(f"too many arguments; {_ONE_AT_A_TIME[action.command]}")
         if action is TakeSnapshot and not given["disks"]:
             if (config := config or config_for_disks(())) is None:
                 raise click.UsageError(_MISSING_DISKS)
@@ -145,21 +137,7 @@ def command_of(action: type[Action]) -> click.Command:
     for decorate in reversed([*arguments, *options, dry_run_option]):
         run = decorate(run)
     name = action.command.split()[-1]
-    command = click.command(name, help=action.__doc__, short_help=action.summary)(run)
-    command.allow_extra_args = action.command in _ONE_AT_A_TIME  # `run` rejects them, with advice
-    return command
-
-
-def _has_extra_arguments(config: Path | None) -> bool:
-    """Return whether the command line has too many arguments.
-
-    Either some are left over, or an extra one has caused FOLDER to be parsed as CONFIG.
-    """
-    context = click.get_current_context()
-    if context.args:
-        return True
-    is_argument = context.get_parameter_source("config") is ParameterSource.COMMANDLINE
-    return is_argument and config is not None and config.is_dir()
+    return click.command(name, help=action.__doc__, short_help=action.summary)(run)
 
 
 def _hint_at_swapped_arguments(snapshot: str, disks: Sequence[str], file: Path | None) -> None:

@@ -316,7 +316,7 @@ async def test_deleting_the_only_copies_warns_once_of_all_disks(page):
     await apply(page, "create-disk", name="logs", size="8 MiB")
     preview = await page.preview("delete-backup", folder=str(await back_up(page)))
     (warning,) = preview["warnings"]
-    assert 'only good copy of disks "data", "logs"' in warning
+    assert 'no good copy of disks "data", "logs"' in warning
     assert str(page.folder) not in warning
 
 

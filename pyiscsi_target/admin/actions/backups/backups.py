@@ -2,6 +2,7 @@
 
 import logging
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -25,11 +26,12 @@ from ....config.model import Config
 from ....util.errors import ErrorKind, UsageError
 from ...control import Json, NotRunning, ask
 from ...control.events import report_event
+from ...control.requests import describe_disks
 from ...jobs.backup_report import known_destinations
 from ...monitoring.alerts.last_backups import report, try_report
-from ..action import Action, Button, FormField, Text
+from ..action import ONE_OR_MORE, Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
-from .backup_removal import delete_backup, release_disk
+from .backup_removal import delete_backup, release_disk, require_deletable
 from .damage import damage_summary, describe_damage, problems_in, report_damage, with_relatives
 from .twins import disputed_backups, forget_twins
 from .web_backups import is_permitted, is_permitted_backup, outside_config
@@ -216,50 +218,69 @@ class ForgetDestination(Action):
 
 
 class DeleteBackup(Action):
-    """Delete the backup FOLDER.
+    """Delete each backup FOLDER, beginning with the newest.
 
     Use this instead of deleting a VHDX backup by hand, because later backups may depend on its
     images. They are merged first, and an interrupted deletion is finished.
     """
 
     command = "backups delete"
-    summary = "Delete one backup."
+    summary = "Delete backups."
     button = Button(
         "permitted backup", "Delete", "Delete backup {folder}", "Delete", destructive=True
     )
     cancellable = True  # but only until the merge of its images begins
 
     action: Literal["delete-backup"] = "delete-backup"
-    folder: Folder
+    folder: Annotated[tuple[Text, ...], Field(min_length=1), ONE_OR_MORE, FormField("Backup")]
 
     def run(self, context: ActionContext) -> Outcome:
-        path = local_directory(self.folder)
-        deleted = Backup.load(path)
-        outcome = delete_backup(context, path)
+        # Delete the newest first, so that no image is merged into one that is deleted next.
+        paths = sorted({*map(local_directory, self.folder)}, reverse=True)
+        for path in paths:
+            require_deletable(path)
+        changes: list[Json] = []
+        lines: list[str] = []
+        try:
+            for index, backup in enumerate([*map(Backup.load, paths)]):
+                if os.path.lexists(backup.path):  # an interrupted removal is finished earlier
+                    outcome = delete_backup(context, backup.path, gone=paths[:index])
+                    changes += outcome.changes
+                    lines += outcome.lines
+                if not context.dry_run:
+                    _report_deletion(context.load(), backup)
+        except BaseException:
+            for line in lines:
+                context.inform(logging.INFO, line)
+            raise
         if context.dry_run:
-            only_copies = [
-                f'"{disk}"'
-                for disk, images in images_by_disk(backups_in(path.parent)).items()
-                if [image.backup.path for image in images if image.is_good] == [path]
-            ]
-            if only_copies:
-                noun = "disk" if len(only_copies) == 1 else "disks"
-                disks = f"{noun} {', '.join(only_copies)}"
-                context.explain(f"This backup has its destination's only good copy of {disks}.")
-        elif not outcome.errors:
-            config = context.load()
-            report_event(config.server.state_dir, "backup_deleted", path=str(path))
-            _report_deletion(config, deleted)
-        return outcome.with_result(backup=str(path))
+            _explain_only_copies(context, paths)
+        backups = [*map(str, paths)]
+        outcome = Outcome(tuple(lines), changes=tuple(changes))
+        return outcome.with_result(backup=backups[0], backups=backups)
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        if not is_permitted_backup(context.load(), Path(self.folder)):
-            raise outside_config(self.folder, self.command)
+        for folder in self.folder:
+            if not is_permitted_backup(context.load(), Path(folder)):
+                raise outside_config(folder, self.command)
         return self
 
 
+def _explain_only_copies(context: ActionContext, paths: Sequence[Path]) -> None:
+    """Explain which disks have no good copy in a destination once these backups are deleted."""
+    for destination in dict.fromkeys(path.parent for path in paths):
+        disks = []
+        for disk, images in images_by_disk(backups_in(destination)).items():
+            good = {image.backup.path for image in images if image.is_good}
+            if good and good.issubset(paths):
+                disks.append(disk)
+        if disks:
+            context.explain(f"The destination will have no good copy of {describe_disks(disks)}.")
+
+
 def _report_deletion(config: Config, deleted: Backup) -> None:
-    """Keep the alerts and the last successful backup from referring to a deleted backup."""
+    """Log a deletion, and keep the alerts and the last success from referring to that backup."""
+    report_event(config.server.state_dir, "backup_deleted", path=str(deleted.path))
     destination = deleted.path.parent
     if (known := known_destinations(config).get(destination)) is None:
         return

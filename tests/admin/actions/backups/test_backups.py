@@ -256,11 +256,3 @@ def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab):
 def test_ctrl_c_during_the_transfer_warns_that_the_disk_stays_offline(lab):
     assert "offline" in interrupt_restore(lab)
     assert not can_be_opened(lab)
-
-
-def test_several_backups_are_rejected_with_advice(lab, monkeypatch):
-    monkeypatch.chdir(lab.directory)
-    (backup,) = lab.backups()
-    assert "one backup at a time" in run("backups", "delete", backup, backup, status=2)
-    output = run("backups", "delete", backup, "--config", lab.directory, status=2)
-    assert "at a time" not in output
