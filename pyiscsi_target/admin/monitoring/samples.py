@@ -33,7 +33,7 @@ class Span:
 
 SPANS = {"minutes": Span(1, KEPT), "hour": Span(15, 240), "day": Span(300, 288)}
 
-SavedSample = tuple[str, "_Sample"]  # with the name of its span
+type SavedSample = tuple[str, _Sample]  # with the name of its span
 
 
 class Samples:

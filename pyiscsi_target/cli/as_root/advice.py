@@ -23,7 +23,6 @@ from ...storage.snapshot_names import snapshot_path
 from ...util import os_errors
 from ...util.errors import ErrorKind, ExpectedError
 from ..common.config_file import is_file
-from ..common.imports import is_program_public as is_program_public
 from ..common.imports import program_directories
 from ..common.output import inform
 from .named_paths import Values, disks_or_files, named_paths

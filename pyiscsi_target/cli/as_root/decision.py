@@ -40,6 +40,7 @@ from ...storage.file.new_file import TEMPORARY_PREFIX
 from ...storage.schemes import is_in_ceph
 from ..common import config_file
 from ..common.group import Group
+from ..common.imports import is_program_public
 from . import advice
 from .named_paths import Named, Values, disks_or_files, named_paths
 
@@ -97,7 +98,7 @@ def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Servic
     values: Values = {}
     if not is_completing:
         values = {**line.values, "config": [str(config)]}
-    if not advice.is_program_public():
+    if not is_program_public():
         _import_in_advance(load, line.name)
     _continue_as(service, line.name, values)
     return list(words)
