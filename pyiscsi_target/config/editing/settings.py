@@ -27,20 +27,24 @@ from ..tables.display import Display, display_of
 from ..values import Endpoint
 
 
+def _instead(advice: str, keys: str) -> dict[str, str]:
+    return dict.fromkeys(keys.split(), advice)
+
+
 def _because(reason: str, keys: str) -> dict[str, str]:
-    return dict.fromkeys(keys.split(), reason)
+    return _instead(f"{reason}, so edit the config file", keys)
 
 
-_CHAP = _because("use the options for CHAP, which take the secret itself", "chap mutual_chap")
+_CHAP = _instead("use the options for CHAP, which take the secret itself", "chap mutual_chap")
 EXCLUDED: Mapping[type[BaseModel], Mapping[str, str]] = {
     Config: {
-        **_because("use `schedule change`", "backup_jobs snapshot_jobs"),
+        **_instead("use `schedule change`", "backup_jobs snapshot_jobs"),
         "notifications": "use `notification add` and `notification remove`",
-        "gateways": "it determines which server owns the disks",
+        **_because("it determines which server owns the disks", "gateways"),
     },
     ServerConfig: {
-        "state_dir": "it holds the identities and reservations of the disks",
-        "moves": "it determines which server owns the disks",
+        **_because("it holds the identities and reservations of the disks", "state_dir"),
+        **_because("it determines which server owns the disks", "moves"),
         **_because("it determines the Ceph disks' owner", "ceph_conf ceph_user ceph_object"),
         "disabled_addresses": "use `portal disable` and `portal enable`",
         "discovery": "use the options for discovery, which take the secret itself",
@@ -50,13 +54,13 @@ EXCLUDED: Mapping[type[BaseModel], Mapping[str, str]] = {
         "cdrom": "use `disk attach --cdrom`",
         "kind": 'use `disk convert --kind`, and follow "Making a disk fixed or dynamic" in the'
         " manual (docs/how-to/image-files.md)",
-        "data_pool": "it applies only when the disk is created",
+        **_because("it applies only when the disk is created", "data_pool"),
         **_because(
             "initiators identify the disk by it", "vendor product revision serial naa eui64 t10_id"
         ),
         "size": "use `disk resize`",
-        "discard_on_exit": "it determines whether the disk keeps its data",
-        "ignore_children": "it lets writes destroy other images",
+        **_because("it determines whether the disk keeps its data", "discard_on_exit"),
+        **_because("it lets writes destroy other images", "ignore_children"),
     },
     TargetConfig: {
         **_CHAP,
@@ -66,11 +70,11 @@ EXCLUDED: Mapping[type[BaseModel], Mapping[str, str]] = {
     },
     InitiatorRule: {
         **_CHAP,
-        **_because("use `allow` and `deny`", "name address"),
-        "luns": "it determines which disks the initiators may use",
+        **_instead("use `allow` and `deny`", "name address"),
+        **_because("it determines which disks the initiators may use", "luns"),
     },
 }
-"""The keys that are not settings, and why."""
+"""The keys that are not settings, and how to change them."""
 
 NOT_IN_WEB_UI: Mapping[str, str] = {
     "on_problem": "it runs a program",
@@ -213,8 +217,7 @@ def find_setting(model: type[BaseModel], text: str) -> Setting:
     for setting in settings.values():
         if key in (setting.key, ".".join(setting.path)):
             return setting
-    if (reason := EXCLUDED[model].get(key.partition(".")[0])) is not None:
-        advice = reason if reason.startswith("use ") else f"{reason}, so edit the config file"
+    if (advice := EXCLUDED[model].get(key.partition(".")[0])) is not None:
         raise UsageError(f"{key} is not an ordinary setting; {advice}")
     near = get_close_matches(key, settings, n=1)
     hint = f"did you mean {near[0]}?" if near else f"use one of: {', '.join(settings)}"
