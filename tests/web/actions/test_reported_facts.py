@@ -140,3 +140,16 @@ async def test_restore_that_makes_a_host_stale_is_more_than_a_brief_confirmation
         done = await act(page, "restore", **about, force=True)
     assert "is stale" in done["text"]
     assert not done["confirmation"]
+
+
+async def test_restore_mentions_a_detached_disk_of_the_same_snapshot(tmp_path):
+    disks = {name: {"path": f"{name}.vhdx", "size": 8 * MIB} for name in ("data", "log", "other")}
+    config = "--config", tmp_path / "config.toml"
+    async with serving_web_api(tmp_path, disks=disks) as page:
+        await act(page, "snapshot", disk=["data", "log"], snapshot="monday")
+        await act(page, "snapshot", disk="other", snapshot="monday")
+        for disk in ("log", "other"):
+            await succeeds("disk", "detach", disk, *config)
+        preview = await page.preview("restore", disk="data", snapshot="monday")
+    (warning,) = [text for text in preview["warnings"] if "detached" in text]
+    assert 'Disk "log"' in warning

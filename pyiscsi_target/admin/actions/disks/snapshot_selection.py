@@ -27,6 +27,7 @@ from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ..configs import reject_drive, require_disk
 from ..context import ActionContext
+from .detached_images import DetachedImages
 
 
 def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> dict[str, Path]:
@@ -154,6 +155,19 @@ def snapshot_sets(name: str, config: Config, file: Path) -> list[list[str]]:
     if not distinct:
         return [[*set_ids]] if set_ids else []
     return [[disk for disk in set_ids if set_ids[disk] in (set_id, "")] for set_id in distinct]
+
+
+def warn_of_detached_disks(
+    name: str, restored: Sequence[str], config: Config, context: ActionContext
+) -> None:
+    """Warn of the detached disks whose snapshot was taken together with those of `restored`."""
+    files = _image_files(config, context.file)
+    set_ids = {read_label(snapshot_path(files[disk], name)).set_id for disk in restored} - {""}
+    with suppress(ExpectedError):  # a restore that has succeeded must not fail here
+        for disk, image in DetachedImages(config, context.file).by_name.items():
+            if read_label(snapshot_path(image.path, name)).set_id in set_ids:
+                text = f'Disk "{disk}" also has snapshot "{name}", but is detached and left out.'
+                context.inform(logging.WARNING, f"{text} To revert it, attach it first.")
 
 
 def disks_with_scheduled_snapshot(name: str, config: Config, file: Path) -> list[str]:

@@ -32,6 +32,7 @@ from ..disks.silent_sessions import find_silent_sessions, wait_for_silent_sessio
 from ..disks.snapshot_selection import (
     images_with_snapshots,
     snapshot_sets,
+    warn_of_detached_disks,
 )
 from ..disks.stale_hosts import with_stale_hosts
 from ..disks.together import Alone, repeated, split_refusal, warn_if_incomplete
@@ -200,6 +201,8 @@ class RevertToSnapshot(SnapshotAction):
             raise ControlError(f"{error}, so the result is unknown; {advice}") from error
 
     def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
+        if not (self.alone or isinstance(context, ImageFiles)):
+            warn_of_detached_disks(self.snapshot, response.disks, config, context)
         reports = response.reservations  # empty for image files
         if not self.with_reservations:
             self._warn_of_kept_reservations(context, reports)
