@@ -92,6 +92,11 @@ class Transport(Protocol):
     def is_responding(self) -> bool: ...
 
     @property
+    def appears_alive(self) -> bool:
+        """Whether the status shows the initiator as responding, which also counts its polls."""
+        ...
+
+    @property
     def has_left(self) -> bool:
         """Whether the initiator has logged out without being asked to."""
         ...

@@ -1,6 +1,7 @@
 """The Overview page of the web UI: its totals, pictures and checklist."""
 
 import re
+import sys
 
 import pytest
 
@@ -182,6 +183,86 @@ async def test_previous_failover_is_collapsed_for_a_silent_owner_and_after_a_res
             await expect(figure).to_be_visible()
         for node in (owner, standby):
             await node.session.close()
+
+
+@pytest.mark.exhaustive
+async def test_figure_of_a_failover_stays_hidden_once_the_disk_has_changed_hands(tmp_path, browser):
+    with served(tmp_path) as (server, url):
+        first, second = Node(server, "node1", 1), Node(server, "node2", 2)
+        async with open_page(browser, url) as page:
+            for node in (first, second):
+                await node.join()
+            await first.reservations.reserve(first.key, TYPE)
+            first.session.drop()
+            await expect(page.locator(".host.lost")).to_be_visible()
+            await second.reservations.preempt(second.key, first.key, TYPE)
+            note = page.locator(".note", has_text="Failed over")
+            await expect(note).to_be_visible()
+
+            await first.join()
+            await second.reservations.release(second.key, TYPE)
+            await first.session.ready(0)
+            await first.reservations.reserve(first.key, TYPE)
+            await second.reservations.preempt(second.key, first.key, TYPE)
+            await page.reload()
+            await expect(page.locator(".held")).to_have_text("Reserved by node2")
+            # On a very busy machine, the second preemption comes late, and is a failover too.
+            is_new_failover = await page.locator(".failover select").count() > 0
+            await expect(note).to_be_visible(visible=is_new_failover)
+        for node in (first, second):
+            await node.session.close()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("released_s", "failovers"), [(1000, 1), (0, 0)])
+async def test_disk_whose_registrations_were_removed_long_ago_has_not_failed_over(
+    tmp_path, browser, released_s, failovers
+):
+    program = (
+        "from pyiscsi_target.scsi.monitoring import failovers\n"
+        f"failovers.RELEASED_S = {released_s}\n"
+        "import sys\n"
+        "del sys.argv[1 : sys.argv.index('serve')]\n"
+        "from pyiscsi_target.cli import main\n"
+        "main()"
+    )
+    setup = Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0.0.1:0"})
+    with serving(setup, tmp_path, command=[sys.executable, "-c", program]) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        owner, standby = Node(server, "node1", 1), Node(server, "node2", 2)
+        for node in (owner, standby):
+            await node.join()
+        await owner.reservations.reserve(owner.key, TYPE)
+        await owner.write()
+        await owner.session.close()
+        async with open_page(browser, url) as page:
+            await go_to(page, "Initiators", "node1")
+            await press(page.locator("main"), "Remove registrations")
+            await complete(page)
+            await standby.session.ready(0)
+            await standby.reservations.reserve(standby.key, TYPE)
+            await go_to(page, "Overview")
+            await expect(page.locator(".held")).to_have_text("Reserved by node2")
+            await expect(page.locator("details.failover")).to_have_count(failovers)
+        await standby.session.close()
+
+
+@pytest.mark.exhaustive
+async def test_failover_from_a_new_holder_appears_once_that_is_not_responding(tmp_path, browser):
+    settings = {"web": "127.0.0.1:0", "ping_timeout_s": 600}
+    setup = Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server=settings)
+    with serving(setup, tmp_path) as server:
+        first, second = Node(server, "node1", 1), Node(server, "node2", 2)
+        async with open_page(browser, f"http://{server.web()}/") as page:
+            for node in (first, second):
+                await node.join()
+            await first.reservations.reserve(first.key, TYPE)
+            first.session._connected._transport.pause_reading()
+            await second.reservations.preempt(second.key, first.key, TYPE)
+            await expect(page.locator("details.failover")).to_contain_text("node1 → node2")
+            await expect(page.locator(".host.lost")).to_contain_text("No response")
+        first.session.drop()
+        await second.session.close()
 
 
 @pytest.mark.exhaustive

@@ -129,7 +129,7 @@ class ServerStatus:
         self.samples.add(now_s, time.time())
         self._rates.sample(now_s)
         for unit in self._disks.units.values():
-            unit.monitor.failover_watch.sample_writes()
+            unit.monitor.sample()
         sessions = self._host_sessions()
         self._learn_aliases(sessions)
         self._redundancy.paths.update(sessions)

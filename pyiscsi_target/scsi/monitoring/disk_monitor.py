@@ -58,6 +58,28 @@ class DiskMonitor:
         return self.failover_watch.current(state, live)
 
     @never_raises
+    def sample(self) -> None:
+        """Notice what no command reports. This is called every second."""
+        self.failover_watch.sample_writes()
+        self._check_suspect()
+
+    def _check_suspect(self) -> None:
+        """Record the failover from a new holder as soon as it is reported as not responding."""
+        host = self.failover_watch.suspect
+        if host is None:
+            return
+        now_s = monotonic()
+        silent = []
+        for nexus in self._attentions.nexuses:
+            if nexus.initiator_name != host or nexus.is_validator:
+                continue
+            if nexus.transport is None or nexus.transport.appears_alive:
+                return
+            silent.append(_times_of(nexus, now_s))
+        if silent:
+            self.failover_watch.confirm_failure(host, max(silent, key=lambda times: times.heard_s))
+
+    @never_raises
     def connecting(self, nexus: Nexus, state: State) -> None:
         """Record a nexus that is about to be attached."""
         if self.is_off and not self.failover_watch.expects(nexus.initiator_name, monotonic()):
@@ -186,6 +208,7 @@ class DiskMonitor:
             _times_of(session, now_s) for session in nexuses if session.initiator_name == watch.user
         ]
         watch.reservations_changed(before, now, by, now_s, sessions, action)
+        self._check_suspect()
         self.writing_hosts.last = None  # the next write tells who uses the disk now
         if now.reservation is not None:
             self.writing_hosts.reserved()

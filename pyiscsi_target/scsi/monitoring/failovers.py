@@ -13,7 +13,8 @@ reservation change, so that idle time does not count. The time without writes is
 Only a reservation change starts a failover. Hosts that merely alternate writes, as with a cluster
 file system, do not cause one. Neither does a cluster that starts after all of its nodes were off,
 or a cluster validation, which passes a reservation around quickly without writing. A
-validation keeps its connections, so a holder that loses its own has failed, however new it was.
+validation keeps its connections and replies to pings, so a holder that does not has failed, however
+new it was.
 
 A failover can span a restart of the server, which then hides its time. The history saves only who
 was using the disk (`last_user`), and passes that to `resume` at the next start.
@@ -43,6 +44,8 @@ HELD_S = 30.0  # a new holder that has not written counts as using the disk afte
 # Hosts that kept running log in again this soon after a restart or a lost connection.
 RECONNECT_S = 60.0
 UNSEEN = "unseen"  # the action of the step that stands for those before a restart
+# These actions take a disk from its user without giving it to another host.
+_RELEASING = (UNSEEN, "purge", "clear")
 
 _log = logging.getLogger(__name__)
 
@@ -205,7 +208,7 @@ class FailoverWatch:
         self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
         self._awaits_write = False  # the latest failover still needs its FIRST_WRITE step
         self._offset_s = 0.0  # Unix time minus monotonic time, at the newest failover's takeover
-        # The preemption of a NEW user. It becomes a failover if that host loses its connection.
+        # The preemption of a NEW user. It becomes a failover if that host turns out to have failed.
         self._suspected: Failover | None = None
         self._resumed_s = -inf  # when `resume` took over the user from the previous server
         self._expects_until_s = -inf
@@ -300,7 +303,7 @@ class FailoverWatch:
     ) -> None:
         """Record that one of a host's sessions has closed."""
         if was_last:
-            self._confirm_failure(host, session)
+            self.confirm_failure(host, session)
         if host != self.user:
             return
         self._advance(time_s)
@@ -316,8 +319,16 @@ class FailoverWatch:
         if host != self.user:
             self._expects_until_s = time_s + RECONNECT_S
 
-    def _confirm_failure(self, host: str, session: SessionTimes) -> None:
-        """Record the suspected failover if its old host has not outlived the takeover for long."""
+    @property
+    def suspect(self) -> str | None:
+        """The new holder that was preempted, and has either failed or only passed the disk on."""
+        return None if self._suspected is None else self._suspected.old
+
+    def confirm_failure(self, host: str, session: SessionTimes) -> None:
+        """Record that a host has disconnected, or no longer replies to pings.
+
+        If it is the `suspect`, and has not outlived the takeover for long, that was a failover.
+        """
         suspected = self._suspected
         if suspected is None or host != suspected.old:
             return
@@ -388,7 +399,7 @@ class FailoverWatch:
             self._phase = _Phase.IN_USE
         if self._phase is _Phase.LOST and self._pending is not None:
             last = self._pending.steps[-1]
-            may_be_offline = last.type is StepType.RELEASED or last.action == UNSEEN
+            may_be_offline = last.type is StepType.RELEASED or last.action in _RELEASING
             if may_be_offline and now_s - last.time_s > RELEASED_S:
                 self.reset()
 

@@ -125,3 +125,29 @@ async def test_watching_pings_only_holders_and_starts_no_timeout(tmp_path, monke
             await live.until(lambda: not any(pinged()))
             assert sessions[0].appears_alive
             assert sessions[0].silent_s == 0
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+async def test_preempted_new_holder_has_failed_once_it_ignores_a_ping(
+    tmp_path, monkeypatch, is_silent
+):
+    async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
+        holder, other = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]
+        await reserve_out(holder, REGISTER, 0, 1)
+        await reserve_out(other, REGISTER, 0, 2)
+        session, _ = live.app.connections.sessions.by_key.values()
+        with monkeypatch.context() as patch:
+            clock = ManualClock(patch)
+            await reserve_out(holder, RESERVE, 1)
+            clock.elapsed_s += 1
+            await reserve_out(other, PREEMPT, 2, 1)
+            if not is_silent:
+                await holder.ready()
+            assert live.app.status.report()["failovers"] == []
+            for _ in range(int(NO_RESPONSE_S) + 1):  # or the server would assume that it was paused
+                clock.elapsed_s += 1
+                live.app.connections._check()
+                live.app.status.measure(0.0)
+            failovers = live.app.status.report()["failovers"]
+        assert [failover["from"] for failover in failovers] == [f"{INITIATOR}1"] * is_silent
+        assert not session.connection.closed

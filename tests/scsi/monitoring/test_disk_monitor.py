@@ -112,6 +112,7 @@ async def test_every_entry_point_may_fail_and_is_logged_once(live):
     with pytest.MonkeyPatch.context() as patch:
         for name in ("reset", "wrote", "checked", "connected", "disconnected", "current"):
             patch.setattr(type(monitor.failover_watch), name, broken.__call__)
+        patch.setattr(type(monitor.failover_watch), "sample_writes", broken.__call__)
         patch.setattr(monitor, "_statistics", broken)
         patch.setattr(monitor.writing_hosts, "_hosts", broken)
         patch.setattr(monitor.writing_hosts, "_locking", broken)
@@ -123,6 +124,7 @@ async def test_every_entry_point_may_fail_and_is_logged_once(live):
         error = StorageError(StorageFault.OUT_OF_SPACE, "full")
         assert unit.storage_failure(error, writing=True).sense_key is SenseKey.DATA_PROTECT
         assert live.app.status.report()["failovers"] == []
+        monitor.sample()
     assert broken.callers >= ENTRY_POINTS | {"locked", "reserved"}
     assert len(live.events("internal_error")) == 1
 

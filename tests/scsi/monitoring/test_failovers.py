@@ -71,17 +71,17 @@ class Disk:
             key=self.state.registrations.get(nexus, 0),
             action_key=KEYS[other] if other else 0,
         )
-        self._change(change(self.state, nexus, request).state, host)
+        self._change(change(self.state, nexus, request).state, host, request.name)
 
     def current(self):
         return describe(self.watch.current(self.state, self.connected))
 
     def purge(self, host):
-        self._change(purge(self.state, host).state, "operator")
+        self._change(purge(self.state, host).state, "operator", "purge")
 
-    def _change(self, after, by):
+    def _change(self, after, by, action):
         self.now_s += 1
-        self.watch.reservations_changed(self.state, after, by, self.now_s, [self.session])
+        self.watch.reservations_changed(self.state, after, by, self.now_s, [self.session], action)
         self.state = after
 
     @property
@@ -319,6 +319,23 @@ def test_disk_that_was_offline_for_long_has_not_failed_over():
     disk.reserve_out("b", ServiceAction.RESERVE)
     disk.write("b")
     assert disk.past == []
+
+
+@pytest.mark.parametrize("removal", ["purge", "clear"])
+@pytest.mark.parametrize(("later_s", "failovers"), [(RELEASED_S - 10, 1), (RELEASED_S, 0)])
+def test_disk_without_an_owner_fails_over_only_if_it_is_taken_soon(removal, later_s, failovers):
+    disk = Disk("a", hosts="ab")
+    disk.write("a")
+    disk.disconnect("a")
+    if removal == "purge":
+        disk.purge("a")
+    else:
+        disk.reserve_out("b", ServiceAction.CLEAR)
+        disk.reserve_out("b", ServiceAction.REGISTER, "b")
+    disk.now_s += later_s
+    disk.reserve_out("b", ServiceAction.RESERVE)
+    disk.write("b")
+    assert len(disk.past) == failovers
 
 
 def test_alternating_writers_cause_at_most_one_failover():

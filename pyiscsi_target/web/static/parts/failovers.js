@@ -10,7 +10,7 @@ const FEW = 3; // disks shown initially; many can fail over together
 
 let showsAll = false;
 const chosen = new Map(); // by disk: the start of the failover that is shown instead of the latest
-const rewound = new Map(); // by disk: the start of its latest failover when a snapshot was last restored
+const superseded = new Map(); // by disk: the start of its latest failover when it was last restored or changed hands
 
 export function anyInProgress(status, now) {
   return lastOfEachDisk(status).some((failover) => isInProgress(failover, now));
@@ -36,11 +36,18 @@ export function isOutdated(failover, disk, { events }) {
   if (!disk || failover.to === null) return false;
   const latest = events.findLast(({ event, disk: name, disks = name }) =>
     ["takeover", "snapshot_restored"].includes(event) && disks.split(", ").includes(disk.name));
-  if (latest?.event === "snapshot_restored") rewound.set(disk.name, startOf(failover));
+  const hasChangedHands = events.some((event) => event.disk === disk.name && isHandoverAfter(failover, event));
+  if (latest?.event === "snapshot_restored" || hasChangedHands) superseded.set(disk.name, startOf(failover));
   const isLost = (owner) => !disk.users.has(owner) || disk.silentOwners.includes(owner);
   const isOrphaned = disk.users.size > 0 && disk.owners.length > 0 && disk.owners.every(isLost);
   const isUndone = disk.owners.includes(failover.from) && !disk.owners.includes(failover.to); // as by a restore
-  return isOrphaned || isUndone || rewound.get(disk.name) === startOf(failover);
+  return isOrphaned || isUndone || superseded.get(disk.name) === startOf(failover);
+}
+
+// Whether an event has given the disk to another host since a failover. That need not be a failover itself.
+function isHandoverAfter({ to, steps }, { event, time, action, effect, by }) {
+  const isReserving = event === "reservation_changed" && (action === "reserve" || effect === "reserved");
+  return isReserving && by !== to && Date.parse(time) > Date.parse(steps.at(-1).time);
 }
 
 export function drawFailovers({ status, disks: byName, now }) {
