@@ -159,7 +159,7 @@ class RestoreMarker:
         if "snapshot" in remedy.arguments:
             source = f'snapshot "{remedy.arguments["snapshot"]}"'
         elif marker is not self:  # the backup has no copy of a disk with the new identity
-            advice = f'detach it, and restore its former disk "{marker._disk}" again'
+            advice = "detach it, and then repeat the restore under its former name"
         return RestoreInterrupted(
             StorageFault.INVALID,
             f"restoring it from {source} was interrupted; {advice}, or delete"
