@@ -71,7 +71,7 @@ def test_flush_fails_after_a_power_failure_until_the_host_logs_in_again(linux, t
         # LVM and multipath read block 0 like this, and open-iscsi may rescan.
         linux.run(f"dd if={device} of=/dev/null count=1 iflag=direct && iscsiadm -m session -R")
         _, output = linux.start("sync --data /mnt/file").wait(check=False)
-        assert "Input/output error" in output
+        assert "error syncing" in output  # with EIO or EREMOTEIO
         require_write_error(linux, tmp_path)
         server.process.wait_for_line("writes_lost")
 
