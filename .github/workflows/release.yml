@@ -56,6 +56,7 @@ jobs:
         with:
           name: dist
           path: dist
+      - uses: mamba-org/setup-micromamba@v2
       - name: Install what generates the unit and the completions
         run: python -m pip install --require-hashes --requirement scripts/deb/wheels.lock
       - run: python -m scripts.deb --wheel dist/*.whl --output deb
