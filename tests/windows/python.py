@@ -100,7 +100,8 @@ def unpack(archive, directory):
         opened.extractall(directory)
     package = directory / archive.stem
     shutil.copytree(_wine_files() / "workarounds", package, dirs_exist_ok=True)
-    with (package / "python" / f"{PYTHON}._pth").open("a") as search_path:
+    (path_file,) = package.glob("python/*._pth")  # an earlier release may have another Python
+    with path_file.open("a") as search_path:
         search_path.write("import site\n")
     return package
 
