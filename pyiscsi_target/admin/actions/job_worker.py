@@ -60,11 +60,11 @@ def run_job(run: Run, context: ActionContext) -> RunResult:
     result = RunResult(errors=[*outcome.errors], output=[*outcome.lines])
     if run.verify:
         verification = VerifyBackups.model_construct(folder=run.destination)
-        damage = verification.verify(context, config, began_s).errors
-        result.errors += damage
-        result.output += (
-            [] if damage else [f"All backups in {destination} were verified, and are intact."]
-        )
+        checks = verification.verify(context, config, began_s)
+        result.damaged = [Path(path).name for path in checks.result["damaged"]]
+        result.errors += checks.errors[1:] if result.damaged else checks.errors  # damage is first
+        if not checks.errors:
+            result.output.append(f"All backups in {destination} were verified, and are intact.")
         result.verified = True
     return result
 

@@ -25,12 +25,13 @@ from ..control import ControlError, Json
 from ..control.origin import Origin
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
 from ..monitoring.alerts.alert import Alert
-from ..monitoring.alerts.last_backups import Job, LastBackups, backup_alerts
+from ..monitoring.alerts.last_backups import Job, LastBackups, backup_alerts, describe_damage
 from .destination import check_in_thread
 from .history import (
     DOCUMENT,
     JobHistory,
     document_of,
+    errors_of_jobs,
     history_for,
     is_verification_due,
     job_report,
@@ -247,10 +248,15 @@ class Scheduler:
                 is_started=False,
                 last_run_s=running.began_s,
                 output=[*map(_shorten, result.output[-_MAX_LINES:])],
+                damaged=result.damaged,
             )
             self._set_error(name, error)
             if result.verified:
                 self._change(name, verified_s=running.began_s)
+        # Damage fails the run too, but is not stored as its error, because it has its own alert.
+        if (damage := describe_damage(result.damaged)) is not None:
+            result.errors.append(damage)
+            error = _shorten("; ".join(result.errors))
         if isinstance(running.job, SnapshotJobConfig):
             pass  # a snapshot job's snapshots and its alert are logged separately
         elif error is None:
@@ -320,7 +326,7 @@ class Scheduler:
     def report(self) -> list[BackupJobReport]:
         """Describe the backup jobs."""
         running, due_s = self._running and self._running.name, self._due_s()
-        errors = self._results.job_errors
+        errors = errors_of_jobs(self._histories, self._results.job_errors, self._results.results)
         return [
             job_report(name, job, history, errors, running=True, progress=self._progress())
             if name == running

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from ...log import log_event
-from .alerts.alert import CRITICAL, EARLIER_BACKUPS, KINDS, TRANSIENT_S, Alert, AlertKey
+from .alerts.alert import CRITICAL, KINDS, TRANSIENT_S, Alert, AlertKey
 
 NO_NODE = "no node is connected"
 EASED = "only a warning remains"
@@ -107,7 +107,7 @@ class AlertLog:
         """
         if self._is_off(alert):
             why = NO_NODE
-        if alert.cause and alert.cause.startswith(EARLIER_BACKUPS):
+        if alert.is_about_earlier_backups:
             why = NOT_INHERITED
         if alert.kind in _MILDER:
             milder = self._seen.get(alert.key._replace(kind=_MILDER[alert.kind]))

@@ -24,7 +24,7 @@ from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control.requests import CRASH
 from ..control.schema import Event
-from .alerts.alert import KINDS, Alert
+from .alerts.alert import EARLIER_BACKUPS, KINDS, Alert
 from .alerts.redundancy import Redundancy, parse_losses
 from .history.files import DAMAGE, read_records, write_records
 from .history.last_run import ADVICE, LastRun
@@ -100,6 +100,8 @@ def _parse(records: Iterable[Any]) -> _Saved:
             name, text, *subject = (None if part is None else str(part) for part in value)
             disk, initiator, cause = subject
             alert = Alert(str(name), str(text), "", disk=disk, initiator=initiator, cause=cause)
+            if cause is not None and cause.startswith(EARLIER_BACKUPS):
+                alert = replace(alert, is_about_earlier_backups=True)
             saved.alerts.append(alert)
     return saved
 

@@ -43,6 +43,7 @@ class Server:
         self.directory, self.store = directory, MemoryStore()
         self.now_s, self.is_active = 0.0, True
         self.runs, self.killed, self.errors = [], [], []
+        self.damaged = []
         self.may_finish = asyncio.Event()
         self.may_finish.set()
         self.scheduler = None
@@ -66,7 +67,7 @@ class Server:
         except asyncio.CancelledError:
             self.killed.append(name)
             raise
-        return RunResult(errors=self.errors, verified=run.verify)
+        return RunResult(errors=self.errors, verified=run.verify, damaged=self.damaged)
 
     def set_clock(self, when):
         self.now_s = datetime.fromisoformat(f"2027-{when}").timestamp()
@@ -280,6 +281,23 @@ async def test_alert_of_a_destination_suggests_its_job(server):
     (alert,) = server.alerts()
     assert "a checksum differs" in alert.text
     assert str(alert.command) == "pyiscsi-target schedule run config.toml a"
+
+
+@pytest.mark.parametrize("errors", [[], ["the drive is full"]])
+async def test_damage_fails_a_job_until_the_last_damaged_backup_is_deleted(server, errors):
+    await server.start("01-01 12:00", a={})
+    server.errors = errors
+    server.damaged = ["monday", "tuesday"]
+    server.report("a", damage="a checksum differs", damaged=server.damaged)
+    result = await server.scheduler.run_now("a", wait=True, dry_run=False)
+    assert result["errors"] == [*errors, "verification found damage in monday, tuesday"]
+    assert len(server.alerts()) == 1 + len(errors)
+    server.report("a", damage="a checksum differs", damaged=["tuesday"])
+    await server.start("01-01 13:00")
+    error = server.scheduler.report()[0]["error"]
+    assert error == "; ".join([*errors, "verification found damage in tuesday"])
+    server.report("a", damage=None)
+    assert server.scheduler.report()[0]["error"] == (errors[0] if errors else None)
 
 
 async def test_failure_stored_with_the_schedule_by_an_older_version_is_kept(server):

@@ -267,3 +267,19 @@ async def test_damage_and_a_failed_job_are_both_shown(lab, browser):
         await expect(last_result).to_contain_text("directory")
         await go_to(page, "Overview")
         await expect(alerts).to_contain_text(['Backup job "nightly"', "are damaged"])
+
+
+@pytest.mark.exhaustive
+async def test_damage_that_a_job_has_found_goes_with_the_last_damaged_backup(lab, browser):
+    await asyncio.to_thread(back_up_with_damage, lab)
+    output = await asyncio.to_thread(run, "schedule", "run", lab.config, "nightly", status=1)
+    assert f"found damage in {lab.backups()[0].name}" in output
+    async with open_page(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        failed = page.locator(".badge", has_text="Failed")
+        await expect(failed).to_have_count(2)  # the job and its destination
+        await expect(page.locator(".problems li")).to_have_count(1)
+        await press(page.get_by_role("row").filter(has_text="Damaged"), "Delete")
+        await complete(page)
+        await expect(failed).to_have_count(0)
+        await expect(page.locator(".problems li, p.problem")).to_have_count(0)

@@ -28,11 +28,11 @@ from ...control import Json, NotRunning, ask
 from ...control.events import report_event
 from ...control.requests import describe_disks
 from ...jobs.backup_report import known_destinations
-from ...monitoring.alerts.last_backups import report, try_report
+from ...monitoring.alerts.last_backups import describe_damage, report, try_report
 from ..action import ONE_OR_MORE, Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
 from .backup_removal import delete_backup, release_disk, require_deletable
-from .damage import damage_summary, describe_damage, problems_in, report_damage, with_relatives
+from .damage import damaged_names, problems_in, report_damage, with_relatives
 from .twins import disputed_backups, forget_twins
 from .web_backups import is_permitted, is_permitted_backup, outside_config
 
@@ -123,7 +123,7 @@ def _verify(
     # A result without damage may clear the alert only if all backups in the destination were read.
     is_conclusive = damaged or (folder == destination and not denied)
     if config is not None and is_conclusive:
-        report_damage(config, destination, summary)
+        report_damage(config, destination, damaged)
     outcome = Outcome(tuple(lines), (summary, *errors) if summary else tuple(errors))
     paths = [str(destination / name) for name in damaged]
     return outcome.with_result(folder=str(folder), damaged=paths)
@@ -285,9 +285,10 @@ def _report_deletion(config: Config, deleted: Backup) -> None:
     if (known := known_destinations(config).get(destination)) is None:
         return
     remaining = backups_in(destination)
-    changes: Json = {}
     if known.damage:
-        changes["damage"] = damage_summary([left for left in remaining if not left.why_denied()])
+        readable = [left for left in remaining if not left.why_denied()]
+        report_damage(config, destination, damaged_names(readable))
+    changes: Json = {}
     if deleted.manifest is not None:
         began_s = deleted.manifest.time_s
         others_s = [left.manifest.time_s for left in remaining if left.manifest is not None]

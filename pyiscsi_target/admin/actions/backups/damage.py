@@ -10,7 +10,7 @@ from ....config.model import Config
 from ....storage.base import StorageError
 from ....util.progress import Progress
 from ...jobs.backup_report import known_destinations
-from ...monitoring.alerts.last_backups import DAMAGE_FOUND, try_report
+from ...monitoring.alerts.last_backups import describe_damage, try_report
 from ..context import ActionContext
 
 
@@ -42,25 +42,21 @@ def with_relatives(
     return backups
 
 
-def damage_summary(backups: Sequence[Backup]) -> str | None:
-    """Return the text that lists the damaged ones among `backups`, oldest first, if any."""
-    damaged = [backup.path.name for backup in reversed(backups) if problems_in(backup)]
-    return describe_damage(damaged)
+def damaged_names(backups: Sequence[Backup]) -> list[str]:
+    """Return the names of the damaged ones among `backups`, oldest first."""
+    return [backup.path.name for backup in reversed(backups) if problems_in(backup)]
 
 
-def describe_damage(damaged: Sequence[str]) -> str | None:
-    return f"{DAMAGE_FOUND} {', '.join(damaged)}" if damaged else None
-
-
-def report_damage(config: Config, destination: Path, summary: str | None) -> None:
-    """Raise the alert about a known destination, or clear it if `summary` is None."""
+def report_damage(config: Config, destination: Path, damaged: list[str]) -> None:
+    """Raise the alert about a known destination, or clear it if no backup is `damaged`."""
     if destination in known_destinations(config):
-        try_report(config.server.state_dir, destination, damage=summary)
+        summary = describe_damage(damaged)
+        try_report(config.server.state_dir, destination, damage=summary, damaged=damaged)
 
 
 def report_new_damage(context: ActionContext, read: Sequence[Image], progress: Progress) -> None:
     """Raise the alert if a restore has found damage in these images of one backup."""
     if not context.dry_run and any(image.check and image.check.is_damaged for image in read):
         backup = read[0].backup
-        summary = damage_summary(with_relatives(context, [backup], progress))
-        report_damage(context.load(), backup.path.parent, summary)
+        damaged = damaged_names(with_relatives(context, [backup], progress))
+        report_damage(context.load(), backup.path.parent, damaged)

@@ -440,6 +440,7 @@ def test_weekly_job_verifies_each_image_once(tmp_path, monkeypatch, is_damaged):
     job = Run(
         **{key: str(one) for key, one in paths.items()}, format="vhdx", keep=None, verify=True
     )
-    assert bool(run_job(job, ActionContext(lab.config)).errors) == is_damaged
+    result = run_job(job, ActionContext(lab.config))
+    assert (result.errors, bool(result.damaged)) == ([], is_damaged)
     assert sorted(path for path, _ in reads) == sorted(lab.destination.rglob("*.vhdx"))
     assert sum(is_whole for _, is_whole in reads) == 2 + is_damaged  # only the full images

@@ -7,12 +7,13 @@ from functools import partial
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups.damage import describe_damage
+from pyiscsi_target.admin.monitoring import recorder
 from pyiscsi_target.admin.monitoring.alert_log import NOT_INHERITED, AlertLog
 from pyiscsi_target.admin.monitoring.alerts.last_backups import (
     Job,
     LastBackups,
     backup_alerts,
+    describe_damage,
     destinations_of,
     running_lock,
     watcher,
@@ -212,18 +213,49 @@ def test_each_problem_of_a_destination_is_reported_and_ends_truthfully(store):
     assert changes(1) == (["JOB"], {})
     backups.job_errors = {}
     assert changes(2) == ([], {"JOB": None})
-    backups.update({"folder": "/srv", "damage": "DAMAGE, and more"}, 2)
+    backups.update({"folder": "/srv", "damage": "DAMAGE, and more", "damaged": ["monday"]}, 2)
     assert changes(2.5) == (["DAMAGE"], {})
     backups.update({"folder": "/srv", "error": None, "damage": None, "mismatch": None}, 3)
     assert changes(3) == ([], {"DAMAGE": NOT_INHERITED, "MISMATCH": NOT_INHERITED})
 
 
-@pytest.mark.parametrize(("other_error", "count"), [("", 1), ("no space; ", 2)])
-def test_job_that_has_only_found_damage_raises_no_second_alert(store, other_error, count):
-    damage = describe_damage(["monday", "tuesday"])
-    backups = after(store, {"error": None, "damage": damage})
-    backups.job_errors = {"/srv": other_error + damage}
-    assert len(alerts(backups, JOBS)) == count
+def test_each_further_damaged_backup_is_reported_however_long_the_list_is(store):
+    backups, log = LastBackups(store), AlertLog()
+    names = [f"2026-01-01T00-00-{second:02}Z" for second in range(52)]
+
+    def is_reported(damaged, now_s):
+        report = {"folder": "/srv", "damage": describe_damage(damaged), "damaged": damaged}
+        backups.update(report, now_s)
+        begun, _ = log.update(alerts(backups), now_s)
+        return bool(begun)
+
+    assert is_reported(names[:50], 0)
+    assert not is_reported(names[:50], 1)
+    assert is_reported(names[:51], 2)
+    assert not is_reported(names[5:51], 3)  # some were deleted
+    assert is_reported(names[5:], 4)
+
+
+@pytest.mark.parametrize(("other_error", "loaded"), [("", {}), ("full; ", {"/srv": "full"})])
+def test_damage_that_an_older_version_stored_as_a_job_error_raises_one_alert(
+    store, other_error, loaded
+):
+    damage = "verification found damage in monday, tuesday"
+    destinations = {"/srv": {"damage": damage}}
+    job_errors = {"/srv": other_error + damage}
+    store.save("backups", {"destinations": destinations, "job_errors": job_errors})
+    backups = LastBackups(store)
+    assert backups.job_errors == loaded
+    assert sum(damage in alert.text for alert in alerts(backups, JOBS)) == 1
+
+
+def test_damage_alert_from_before_a_restart_is_not_reported_as_resolved(store):
+    (alert,) = alerts(after(store, {"error": None, "damage": "DAMAGE"}))
+    saved = recorder._parse([recorder._alert_record(alert)])
+    log = AlertLog(inherited=saved.alerts)
+    log.update([], 0)
+    _, (ended,) = log.update([], DAY_S)
+    assert ended.ended_because == NOT_INHERITED
 
 
 def test_failure_does_not_resolve_an_overdue_backup(store):

@@ -18,10 +18,10 @@ from .client import report, running_backup, try_report
 from .events import DriveFound, Forgotten
 from .owners import Owner, backups_of, is_marked, owners_of, without_twins
 from .results import (
-    DAMAGE_FOUND,
     INTERRUPTED,
     Results,
     absent_destinations,
+    describe_damage,
     destinations_of,
     load_job_errors,
     load_results,
@@ -30,7 +30,6 @@ from .store import LastBackups
 from .watcher import running_lock
 
 __all__ = [
-    "DAMAGE_FOUND",
     "INTERRUPTED",
     "DriveFound",
     "Forgotten",
@@ -41,6 +40,7 @@ __all__ = [
     "absent_destinations",
     "backup_alerts",
     "backups_of",
+    "describe_damage",
     "destinations_of",
     "is_marked",
     "load_job_errors",

@@ -7,7 +7,7 @@ from itertools import pairwise
 from .....util.remedy import Remedy
 from .....util.times import local_datetime
 from ..alert import EARLIER_BACKUPS, Alert
-from .results import DAMAGE_FOUND, KEPT_TIMES, Results
+from .results import KEPT_TIMES, Results
 from .store import LastBackups
 
 _DAY_S = 86400.0
@@ -82,8 +82,6 @@ def _failed_job(destination: _Destination) -> Alert | None:
     job, error, folder = destination.job, destination.job_error, destination.folder
     if job is None or error is None:
         return None
-    if all(reason.startswith(DAMAGE_FOUND) for reason in error.split("; ")):
-        return None  # damage has its own alert, which the job's next run does not resolve
     text = f'Backup job "{job.name}" (to {folder}) failed: {error.removesuffix(".")}.'
     remedy = "Fix the cause, and run the job again:"
     return Alert("backup_failed", text, remedy, destination.back_up_again(), cause=folder)
@@ -115,7 +113,8 @@ def _damaged_backups(destination: _Destination) -> Alert | None:
         "Check the drive. The next backup will not inherit the damage:",
         destination.back_up_again(),
         cause=f"{EARLIER_BACKUPS} damaged in {folder}",
-        extent=len(damage),  # it lists the damaged backups
+        extent=destination.results.damaged_total,
+        is_about_earlier_backups=True,
     )
 
 
@@ -130,6 +129,7 @@ def _outdated_backups(destination: _Destination) -> Alert | None:
         " drive is failing. The next backup clears this alert:",
         destination.back_up_again(),
         cause=f"{EARLIER_BACKUPS} outdated in {folder}",
+        is_about_earlier_backups=True,
     )
 
 
