@@ -27,8 +27,10 @@ from tests.lifecycle.drives import in_memory, run
 from tests.lifecycle.lab import NOBODY, Layout, new_lab
 from tests.lifecycle.model import Model
 from tests.lifecycle.processes import Launcher, Violation, launching
+from tests.lifecycle.roads import routine
 from tests.lifecycle.roads import steps as roads
 from tests.lifecycle.roads.cluster import Cluster
+from tests.lifecycle.roads.trials import Steering, Trial
 from tests.lifecycle.simulation import Simulation
 from tests.lifecycle.steps import NEVER_SUCCEED, Chooser, Step, Steps
 from tests.lifecycle.webhook import start_webhook
@@ -53,6 +55,15 @@ LONG_RUN_MINUTES = 10
 FAMILY = 10
 CYCLE, NEW_LAB, TOUR, SURVEY = 0, 1, 2, 3
 CLUSTERS = range(6, FAMILY)
+# The two digits before that select the theme of a cluster, or the routine of a healthy lab.
+THEME_PERIOD = 100 * FAMILY
+ROUTINE = 99
+THEMES = (*range(len(roads.THEMES)), ROUTINE)
+
+
+def theme_of(seed: int) -> int:
+    digits = seed % THEME_PERIOD // FAMILY
+    return ROUTINE if digits == ROUTINE else digits % len(roads.THEMES)
 
 
 @dataclass
@@ -62,6 +73,7 @@ class Life:
     steps: list[Step] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
     violation: Violation | None = None
+    trials: Counter[Trial] = field(default_factory=Counter)
 
 
 @dataclass
@@ -79,8 +91,7 @@ class Runner:
         family, kind = divmod(seed, FAMILY)
         if kind in CLUSTERS:
             layout = Layout("ext4", "ext4", "ext4", (NOBODY, 0)[seed % 2], "system/etc/config.toml")
-            steps = roads.steps(seed, self.options.steps // 2) if replayed is None else replayed
-            return await self._live(seed, layout, None, steps, Cluster)
+            return await self._live(seed, layout, None, replayed, Cluster)
         if kind in (CYCLE, NEW_LAB):
             layout = Layout.choose(seed + family, needs_snapshots=kind == CYCLE)
             return await self._live(seed, layout, None, replayed)
@@ -97,6 +108,13 @@ class Runner:
         self._aged = {family: simulation.model}
 
     def _steps(self, seed: int, simulation: Simulation) -> Steps:
+        if not isinstance(simulation, Cluster):
+            return self._lab_steps(seed, simulation)
+        if theme_of(seed) == ROUTINE:
+            return routine.steps(seed)
+        return roads.steps(simulation, seed, theme_of(seed), self.options.steps // 2)
+
+    def _lab_steps(self, seed: int, simulation: Simulation) -> Steps:
         random, (family, kind) = Random(seed), divmod(seed, FAMILY)
         chooser = Chooser(random, simulation)
         yield Step(ages.build, seed) if kind in (CYCLE, NEW_LAB) else Step(events.start)
@@ -148,6 +166,8 @@ class Runner:
             finally:
                 await simulation.disconnect()
             self.successes += simulation.successes
+            if isinstance(simulation, Cluster):
+                life.trials = +simulation.trials
             if life.violation and lab.server is not None:
                 lines = lab.server.stderr.splitlines()
                 life.log += [f"# server: {one}" for one in lines if "level=info" not in one][-3:]
@@ -178,27 +198,46 @@ class Runner:
         return life
 
 
-def new_seeds(minutes: float) -> Iterator[int]:
+def new_seeds(minutes: float, steering: Steering, *, only_clusters: bool) -> Iterator[int]:
     """Yield seeds for this long. Clusters get half of the time, although their lives are short."""
     first = secrets.randbelow(10**8) * FAMILY + TOUR
     labs = (seed for seed in count(first) if seed % FAMILY not in CLUSTERS)
-    clusters = (seed for seed in count(first) if seed % FAMILY in CLUSTERS)
-    used_s = {labs: 0.0, clusters: 0.0}
+    clusters = _cluster_seeds(steering)
+    used_s = dict.fromkeys([clusters] if only_clusters else [labs, clusters], 0.0)
     while sum(used_s.values()) < minutes * 60:
         seeds, started_s = min(used_s, key=used_s.get), time.monotonic()
         yield next(seeds)
         used_s[seeds] += time.monotonic() - started_s
 
 
+def _cluster_seeds(steering: Steering) -> Iterator[int]:
+    while True:
+        base = secrets.randbelow(10**6) * THEME_PERIOD
+        yield base + steering.next_theme() * FAMILY + secrets.choice(CLUSTERS)
+
+
+def report_trials(trials: Counter[Trial], *, lists_all: bool) -> None:
+    for trial in Trial:
+        if lists_all or trials[trial]:
+            print(f"{trials[trial]:6} {trial}", flush=True)
+
+
 async def simulate(options: argparse.Namespace, root: Path, saved: Path) -> int:
     """Run the seeds, and return the number of failures."""
     failures = 0
+    steering = Steering(THEMES)
+    trials: Counter[Trial] = Counter()
+    new = new_seeds(options.minutes, steering, only_clusters=options.clusters)
     async with await start_webhook(), launching(options.checkout.resolve()) as launcher:
         runner = Runner(launcher, root, saved, options)
-        for seed in options.seeds or new_seeds(options.minutes):
+        for seed in options.seeds or new:
             life = await runner.live(seed)
+            trials += life.trials
+            if seed % FAMILY in CLUSTERS:
+                steering.record(theme_of(seed), life.trials)
             if life.violation is None:
                 print(f"seed {seed}: passed {len(life.steps)} steps", flush=True)
+                report_trials(life.trials, lists_all=False)
                 continue
             failures += 1
             life = await runner.shorten(seed, life)
@@ -208,8 +247,11 @@ async def simulate(options: argparse.Namespace, root: Path, saved: Path) -> int:
             if not options.keep_going:
                 return failures
     if not options.seeds:
+        print("\nHow often each action has succeeded:")
         missing = runner.report_successes()
-        if missing and options.minutes >= LONG_RUN_MINUTES:
+        print("\nHow often the rules of clusters were put to the test:")
+        report_trials(trials, lists_all=True)
+        if missing and options.minutes >= LONG_RUN_MINUTES and not options.clusters:
             print(f"FAILED: these actions never succeeded: {', '.join(missing)}")
             failures += 1
     return failures
@@ -219,6 +261,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.lifecycle", description=__doc__)
     parser.add_argument("seeds", nargs="*", type=int, help="default: new ones")
     parser.add_argument("--minutes", type=float, default=2, help="how long to start new seeds")
+    parser.add_argument("--clusters", action="store_true", help="start only seeds of clusters")
     parser.add_argument("--steps", type=int, default=40, help="random steps for each seed")
     parser.add_argument("--quick", action="store_true", help="cut the power after fewer actions")
     parser.add_argument("--shorten", type=int, default=25, help="replays to shorten a failure")

@@ -127,7 +127,7 @@ class Backups:
         gone, allowed = self.copies.keys() - views[1].backups.keys(), set()
         for run in runs:
             if run.action == "delete-backup":
-                allowed.add(self._root / run.fields["folder"])
+                allowed |= {self._root / folder for folder in run.command.folders}
             for destination, keep in self._retentions(run, views):
                 backups = self.within(destination)
                 own = {path: backups[path] for path in backups.keys() - self._foreign}

@@ -23,6 +23,12 @@ class Command:
         value = self.fields.get("disks") or self.fields.get("disk") or []
         return [value] if isinstance(value, str) else [*value]
 
+    @property
+    def folders(self) -> list[str]:
+        """The destination or the backups that the command refers to."""
+        value = self.fields.get("folder") or []
+        return [value] if isinstance(value, str) else [*value]
+
 
 @dataclass(frozen=True)
 class Run:

@@ -12,7 +12,7 @@ _EXCLUSIVE = {"grow", "snapshot", "restore", "delete-snapshot", "detach", "renam
 _IDLE_SAMPLES = 20
 
 
-async def _ended_or_blocked(life: Simulation, process: Process) -> None:
+async def ended_or_blocked(life: Simulation, process: Process) -> None:
     """Wait until a command has ended, or until neither it nor the server does anything."""
     idle_samples, server = 0, life.lab.server
 
@@ -44,7 +44,7 @@ async def run_pair(life: Simulation, first: Command, second: Command, point: int
         await one.process.paused_or_ended()
         life.log(f"  # paused before effect {point}" if one.process.is_paused else "  # ended")
         two = await life.start(second)
-        await _ended_or_blocked(life, two.process)
+        await ended_or_blocked(life, two.process)
         has_overtaken = one.process.is_paused_in_action and two.succeeded
         runs = await asyncio.gather(life.finish(one), life.finish(two))
     if has_overtaken and can_lock and {*first.disks, *second.disks} <= life.view.disks.keys():
@@ -120,7 +120,7 @@ async def _cancel(life: Simulation, command: Command, point: int) -> Run:
         life.log(f"  # SIGINT before the server's effect {point}")
         run.process.is_disturbed = True
         run.process.send(signal.SIGINT)
-        await _ended_or_blocked(life, run.process)
+        await ended_or_blocked(life, run.process)
     server.resume()
     for task in waits:
         task.cancel()

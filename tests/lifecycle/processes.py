@@ -56,6 +56,7 @@ class Process:
         self.status: int | None = None
         self.is_paused = False
         self.is_disturbed = False  # by a signal, or by the death of its server
+        self._is_released = False
         self._changed = asyncio.Event()
         for suffix in (".out", ".err"):
             prefix.with_suffix(suffix).touch()
@@ -93,13 +94,24 @@ class Process:
 
     def pause_after(self, effects: int) -> int:
         """Make the process pause before its nth next effect, or never. Returns the old count."""
+        self._is_released = False
         with open(self._prefix.with_suffix(".countdown"), "r+b", buffering=0) as file:
             old = os.pread(file.fileno(), 4, 0)
             file.write(effects.to_bytes(4, sys.byteorder))
         return int.from_bytes(old, sys.byteorder)
 
+    async def release(self) -> None:
+        """Let a process that is counting its effects run to its end."""
+        if not self.pause_after(0):  # it has counted down, so it is paused or about to be
+            await self.paused_or_ended()
+        self._is_released = True  # it may have counted down just as the count was replaced
+        if self.is_paused:
+            self.resume()
+
     def changed(self, status: int | None) -> None:
         self.status, self.is_paused = status, status is None
+        if self.is_paused and self._is_released:
+            self.resume()
         self._changed.set()
 
     def send(self, number: int) -> None:

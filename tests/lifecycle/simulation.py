@@ -164,12 +164,19 @@ class Simulation:
 
     # Commands
 
+    def _resolve(self, folder: str) -> str:
+        """Return the path of the backup that a folder such as `vault/#1` stands for."""
+        destination, is_numbered, number = folder.partition("/#")
+        if not is_numbered:
+            return folder
+        parent = self.lab.root / destination
+        paths = sorted(path for path in self.view.backups if path.parent == parent)
+        return str(paths[~(int(number) % len(paths))]) if paths else destination
+
     async def start(self, command: Command, *options: str, pause_after: int = 0) -> Run:
         lab, fields = self.lab, dict(command.fields)
-        destination, is_numbered, number = fields.get("folder", "").partition("/#")
-        if is_numbered:
-            paths = sorted(one for one in self.view.backups if one.parent == lab.root / destination)
-            fields["folder"] = str(paths[~(int(number) % len(paths))]) if paths else destination
+        if folders := [*map(self._resolve, command.folders)]:
+            fields["folder"] = folders[0] if len(folders) == 1 else folders
         config = Path(lab.layout.config)
         arguments, stdin = await lab.launcher.command_line(command.action, fields, config)
         arguments, user = [*arguments, *options], 0 if command.as_root else lab.layout.user

@@ -1,6 +1,7 @@
 """Runs commands against a cluster, and derives from their arguments what they may change."""
 
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from random import Random
@@ -16,6 +17,7 @@ from tests.lifecycle.maintenance import RESTORES
 from tests.lifecycle.model import Model
 from tests.lifecycle.processes import TIMEOUT_S, Process, require, until
 from tests.lifecycle.roads.disks import (
+    DELETED,
     NOTHING_LOST,
     RENAMED,
     Disk,
@@ -24,12 +26,23 @@ from tests.lifecycle.roads.disks import (
     require_one_moment,
 )
 from tests.lifecycle.roads.nodes import Node
+from tests.lifecycle.roads.trials import Trial
 from tests.lifecycle.roads.vault import Vault
 from tests.lifecycle.simulation import Simulation, suggestions
 from tests.lifecycle.values import TARGET
 
 OWN_DATA = "a restore never returns a live copy's data by default"
 _USED_BLOCKS = 4
+_ONLY_COPY_TRIALS = {
+    "detach": Trial.ONLY_COPY_DETACHED,
+    "stop": Trial.ONLY_COPY_STOPPED,
+    **dict.fromkeys((*RESTORES, "change-disk", "grow"), Trial.ONLY_COPY_CHANGED),
+}
+_PARENT_TRIALS = {
+    **dict.fromkeys(("grow", "disk resize"), Trial.PARENT_RESIZED),
+    **dict.fromkeys(("attach", "disk compact", "restore"), Trial.PARENT_CHANGED),
+    **dict.fromkeys(("delete-image", "delete-snapshot", "delete-backup"), Trial.PARENT_DELETED),
+}
 _MAX_ADVICE = 4  # commands in a row that only print another one
 
 
@@ -38,27 +51,93 @@ class Cluster(Simulation):
 
     def __init__(self, lab: Lab, model: Model, log) -> None:
         super().__init__(lab, model, log)
-        self.site, self.vault = Site(lab.root, lab.machine), Vault()
+        self.trials: Counter[Trial] = Counter()
+        self.site, self.vault = Site(lab.root, lab.machine), Vault(self.trials)
+        self.target = TARGET
+        """The short name of the target that the nodes use."""
         self.twin: Site | None = None
         self.nodes: list[Node] = []
+        self.dead_sessions: list[Session] = []
+        """The sessions of nodes that were powered off, which the server may still have."""
         self.writers: dict[Disk, Node] = {}
         """The node that has ever written to each disk without FUA. It is always the same one."""
         self.moments: Moments = [{}]
         self.online: dict[str, Content] = {}
         """What the server has served after the last step."""
+        self.wwns: set[str] = set()
+        self.lengths: dict[tuple[str, bool], int] = {}
+        """The effects of each action and of its server, by whether a server was running."""
         self.random = Random(0)
         self._advice = 0
 
-    def luns(self, target: str = TARGET) -> dict[int, str]:
-        table = self.view.target(target) or {}
+    def luns(self, target: str | None = None) -> dict[int, str]:
+        table = self.view.target(target or self.target) or {}
         return {int(lun): name for lun, name in table.get("luns", {}).items()}
 
     def note_moment(self) -> None:
         self.moments.append({name: disk.contents for name, disk in self.site.disks.items()})
 
+    # What is at stake
+
+    def only_copies(self) -> list[str]:
+        """Return the disks that the server serves from a deleted file."""
+        served = self.site.named(self.online if self.lab.server is not None else ())
+        return [name for name, disk in served.items() if self.site.has_lost(disk.path, DELETED)]
+
+    def has_newest_backup_of_twin(self) -> bool:
+        backups = self.vault.contents
+        return bool(backups) and self.vault.makers[max(backups)] is self.twin
+
+    def has_only_distant_children(self, path: Path) -> bool:
+        """Return whether a parent's children are all detached, and on the second drive."""
+        attached = self.site.named(self.view.disks).values()
+        children = self.site.children_of(path)
+        are_distant = all(self.site.is_on_second_drive(child.path) for child in children)
+        return bool(children) and are_distant and not any(child in attached for child in children)
+
+    def reverts_whole_group(self, command: Command) -> bool:
+        """Return whether a restore must give other content to each one of several disks."""
+        disks = self.site.named(command.disks)
+        if len(disks) < 2 or "alone" in command.fields or disks.keys() - self.view.disks.keys():
+            return False
+        if any(disk.may_be_unreadable for disk in disks.values()):
+            return False
+        sources = {name: self._sources(command, name) for name in disks}
+        return all(sources[name] - disk.contents for name, disk in disks.items())
+
+    def _trials_of(self, command: Command) -> Iterator[Trial]:
+        action, fields, site = command.action, command.fields, self.site
+        disks = site.named([fields["name"]] if action == "delete-image" else command.disks)
+        is_unused = all(node.session is None for node in self.nodes)
+        is_forced = bool(fields.get("force") or fields.get("connected"))
+        if action in RESTORES and (is_unused or is_forced):
+            if disks.keys() < {*self.luns().values()} and not fields.get("alone"):
+                yield Trial.SPLIT_GROUP
+            elif action == "restore-disk" and self.has_newest_backup_of_twin():
+                is_chosen_by_user = self.lab.root / fields["folder"] in self.vault.contents
+                newest = self.vault.contents[max(self.vault.contents)]
+                if not is_chosen_by_user and disks.keys() <= newest.keys():
+                    yield Trial.TWIN_BACKUP
+        has_only_copy = not (disks or site.disks).keys().isdisjoint(self.only_copies())
+        if has_only_copy and action in _ONLY_COPY_TRIALS and is_unused and not fields.get("force"):
+            yield _ONLY_COPY_TRIALS[action]
+        files = [disk.path for disk in disks.values()]
+        if action == "delete-snapshot":
+            files = [snapshot_path(file, fields["snapshot"]) for file in files]
+        elif action == "delete-backup":
+            files = [self.lab.root / folder for folder in command.folders]
+        parents = [*filter(site.children_of, files)]
+        served = site.named(self.online).values()
+        is_locked = any(child in served for file in parents for child in site.children_of(file))
+        if parents and not is_locked and (trial := _PARENT_TRIALS.get(action)):
+            are_absent = site.is_unplugged and all(map(self.has_only_distant_children, parents))
+            yield Trial.ABSENT_CHILD if are_absent and trial is Trial.PARENT_DELETED else trial
+
     # What commands may change
 
     async def start(self, command: Command, *options: str, pause_after: int = 0) -> Run:
+        if "--dry-run" not in options:
+            self.trials.update(self._trials_of(command))
         if command.action in (*RESTORES, "reload") and command.fields.keys() & {
             "force",
             "connected",
@@ -72,9 +151,13 @@ class Cluster(Simulation):
         site, fields = self.site, run.fields
         disks = site.named(run.command.disks)
         if run.action in RESTORES and not fields.keys() & {"as_copy", "name"}:
-            self.replace({name: self._sources(run, name) for name in disks}, run.succeeded)
+            self.replace({name: self._sources(run.command, name) for name in disks}, run.succeeded)
             # A rescued snapshot has no ID, which would show that it belongs to another moment.
-            if fields.get("alone") or site.has_lost_snapshots:
+            is_rescued = run.action == "restore" and any(
+                site.has_lost(snapshot_path(disk.path, fields["snapshot"]))
+                for disk in disks.values()
+            )
+            if fields.get("alone") or is_rescued:
                 self.note_moment()
             if fields.get("with_reservations"):
                 self._excuse_nodes(disks.values())
@@ -88,7 +171,8 @@ class Cluster(Simulation):
                 if is_deleted or file not in before.files:
                     site.files.pop(file, None)
         elif run.action == "delete-image":
-            paths = {entry["name"]: entry["path"] for entry in before.listing["detached"]}
+            paths = {name: disk.path for name, disk in site.disks.items()}  # some are unplugged
+            paths |= {entry["name"]: entry["path"] for entry in before.listing["detached"]}
             path = Path(paths[fields["name"]])
             for disk in site.named([str(path)]).values():
                 disk.may_be_unreadable = True
@@ -102,18 +186,24 @@ class Cluster(Simulation):
             self.twin = None
         elif run.action.startswith("clear-lost"):  # two actions share this command line
             for node in (node for node in self.nodes if node.initiator.name in fields.values()):
-                node.mounts.clear()
+                self._clear(node)
+
+    def _clear(self, node: Node) -> None:
+        """Excuse a node for what has happened so far. Later changes must still make it stale."""
+        current = {lun: self.site.disks.get(name) for lun, name in self.luns().items()}
+        moved = {disk for lun, disk in node.mounts.items() if current.get(lun) is not disk}
+        node.unmount(node.stale | node.exposed | moved)
 
     def _excuse_nodes(self, disks: Collection[Disk]) -> None:
         for node in self.nodes:
             node.unmount(disks)
 
-    def _sources(self, run: Run, name: str) -> set[Content]:
+    def _sources(self, command: Command, name: str) -> set[Content]:
         """Return what a restore may give a disk."""
-        if run.action == "restore":
-            file = snapshot_path(self.site.disks[name].path, run.fields["snapshot"])
+        if command.action == "restore":
+            file = snapshot_path(self.site.disks[name].path, command.fields["snapshot"])
             return {self.site.files[file]} if file in self.site.files else set()
-        folder, makers = self.lab.root / run.fields["folder"], self.vault.makers
+        folder, makers = self.lab.root / command.fields["folder"], self.vault.makers
         backups = [path for path in self.vault.contents if makers[path] is not self.twin]
         return self.vault.copies_of(name, [folder] if folder in self.vault.contents else backups)
 
@@ -121,7 +211,7 @@ class Cluster(Simulation):
         for name, contents in sources.items():
             disk = self.site.disks[name]
             disk.possible = contents if is_certain else disk.contents | contents
-            disk.may_be_unreadable = not is_certain
+            disk.may_be_unreadable = disk.is_half_restored = not is_certain
             for node in self.nodes:
                 node.expose([disk])
 
@@ -129,6 +219,7 @@ class Cluster(Simulation):
         for disk, node in self.writers.items():
             disk.possible, disk.durable = disk.contents | disk.durable, set()
             node.expose(node.unflushed & {disk})
+            node.lost_writes |= node.unflushed & {disk}
             if node.is_up:
                 node.doubtful.add(disk)
         self.note_moment()
@@ -147,6 +238,9 @@ class Cluster(Simulation):
         self.online = await self.read_served()
         for name, disk in self.site.disks.items():
             await self._check_disk(name, disk)
+            for node in self.nodes:
+                if name not in self.view.disks and disk in node.mounts.values():
+                    node.missed.add(disk)
         self.check_group(self.online)
         if runs or before.closed_files != self.view.closed_files:
             await self.site.check_files(self.view)
@@ -161,7 +255,7 @@ class Cluster(Simulation):
             found = await self.site.read(disk.path)
         if found is None:
             is_excused = disk.may_be_unreadable or self.site.is_absent(disk.path)
-            is_excused |= RENAMED in self.site.lost.values()
+            is_excused |= self.site.has_lost(disk.path, RENAMED)
             problem = self.view.served.get(name, {}).get("problem")
             require(is_excused, NOTHING_LOST, f"{disk.path} cannot be read: {problem}")
             return
@@ -192,12 +286,13 @@ class Cluster(Simulation):
 
     async def connect(self, *nodes: Node) -> None:
         """Let these nodes log in unless they are offline, and wait until the server has noticed."""
-        targets = [name for name in self.view.targets if short(name) == TARGET]
+        targets = [name for name in self.view.targets if short(name) == self.target]
         if self.lab.server is None or not targets:
             return
         for node in (node for node in nodes if not node.is_away):
             await node.connect(self.lab.portal, targets[0])
         names = {node.initiator.name for node in self.nodes if node.session is not None}
+        names |= {session.initiator.name for session in self.dead_sessions}
 
         def has_noticed() -> bool:
             return {session["initiator"] for session in self.lab.status()["sessions"]} <= names
@@ -214,7 +309,8 @@ class Cluster(Simulation):
     # Commands and the server
 
     def is_guarded(self, process: Process) -> bool:
-        return any(node.session is not None for node in self.nodes)
+        is_restore_unfinished = any(disk.is_half_restored for disk in self.site.disks.values())
+        return is_restore_unfinished or any(node.session is not None for node in self.nodes)
 
     async def run_suggested(self, line: str) -> None:
         is_for_absent_drive = any(self.site.is_absent(Path(word)) for word in line.split())
@@ -222,6 +318,7 @@ class Cluster(Simulation):
             return
         if self.random.random() < 0.5:
             await self.save_nodes()
+        self.trials[Trial.REMEDY] += 1
         await super().run_suggested(line)
 
     def watched(self, *commands: Command) -> AbstractAsyncContextManager[None]:
@@ -238,10 +335,12 @@ class Cluster(Simulation):
         """Run a command that is not an action. Unless it names the config, it runs next to that."""
         self.log(f"pyiscsi-target {' '.join(words)}")
         cwd = self.lab.root if self.lab.layout.config in words else self.lab.config.parent
-        process = await self.lab.start([*words, "--json"], cwd=cwd)
         fields = {"disks": words[2:3], "force": "--force" in words}
         action = " ".join(words[:2]) if words[0] == "disk" else words[0]
-        run = await self.finish(Run(Command(action, fields), process))
+        command = Command(action, fields)
+        self.trials.update(self._trials_of(command))
+        process = await self.lab.start([*words, "--json"], cwd=cwd)
+        run = await self.finish(Run(command, process))
         if run.succeeded and action == "stop":
             await self.lab.server.wait()
             await self.lab.stop_server()
@@ -263,6 +362,8 @@ class Cluster(Simulation):
     async def disconnect(self) -> None:
         for node in self.nodes:
             node.drop()
+        while self.dead_sessions:
+            self.dead_sessions.pop().drop()
 
     async def stop_server(self, name: str = "SIGTERM") -> None:
         await self.disconnect()

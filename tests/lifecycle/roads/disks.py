@@ -13,6 +13,7 @@ from tests.lifecycle.processes import require
 
 ONE_MOMENT = "the disks of a group are from one moment"
 NOTHING_LOST = "nothing else is lost"
+DELETED = "deleted"
 RENAMED = "renamed"  # so the server does not have the only copy
 
 Moments = list[dict[str, set[Content]]]
@@ -34,6 +35,8 @@ class Disk:
     """What a power cut may leave of it, if not just its `content`."""
     may_be_unreadable: bool = False
     """Whether its image is gone for good, or a restore of it was interrupted."""
+    is_half_restored: bool = False
+    """Whether it has not been read since a restore of it was interrupted."""
 
     @property
     def contents(self) -> set[Content]:
@@ -52,6 +55,7 @@ class Disk:
         if has_changed:
             self.durable = set()
         self.content, self.possible, self.may_be_unreadable = found, set(), False
+        self.is_half_restored = False
         return has_changed
 
 
@@ -64,24 +68,41 @@ class Site:
     disks: dict[str, Disk] = field(default_factory=dict)
     files: dict[Path, Content] = field(default_factory=dict)
     """The snapshots, and the former images of disks that have got new ones."""
-    backups: dict[Path, Machine] = field(default_factory=dict)
-    """The backups that were made with its state directory, each with the machine of that time."""
+    backups: set[Path] = field(default_factory=set)
+    """The backups that were made with its state directory."""
     lost: dict[Path, str] = field(default_factory=dict)
     """The images and snapshots that have ever been taken away, each with its fate."""
     is_unplugged: bool = False
     """Whether the second drive of images is absent."""
 
-    @property
-    def has_lost_snapshots(self) -> bool:
-        return any("@" in path.name for path in self.lost)
+    def has_lost(self, path: Path, fate: str | None = None) -> bool:
+        """Return whether a file, or one that it may need, was ever taken away.
+
+        With `fate`, that must have happened in this way, and the file must still be missing.
+        """
+        for file, its_fate in self.lost.items():
+            is_layer = "@" in file.name and file.suffix != ".img"  # a raw snapshot is a copy
+            is_needed = file == path or (is_layer and image_of(file) == image_of(path))
+            if is_needed and (fate is None or (its_fate == fate and not file.exists())):
+                return True
+        parents = (disk.parent for disk in self.disks.values() if disk.path == path)
+        return any(self.has_lost(parent, fate) for parent in parents if parent is not None)
+
+    def children_of(self, path: Path) -> list[Disk]:
+        """Return the disks that were created from this file, or from a file in this backup."""
+        children = (disk for disk in self.disks.values() if not disk.may_be_unreadable)
+        return [disk for disk in children if disk.parent and disk.parent.is_relative_to(path)]
 
     def named(self, words: Collection[str]) -> dict[str, Disk]:
         """Return the disks with these names or paths."""
         disks = self.disks.items()
         return {name: disk for name, disk in disks if name in words or str(disk.path) in words}
 
+    def is_on_second_drive(self, path: Path) -> bool:
+        return path.is_relative_to(self.root / DISK_DIRECTORIES[1])
+
     def is_absent(self, path: Path) -> bool:
-        return self.is_unplugged and path.is_relative_to(self.root / DISK_DIRECTORIES[1])
+        return self.is_unplugged and self.is_on_second_drive(path)
 
     async def give_up(self, disks: Iterable[Disk]) -> None:
         """Note which of these closed disks have depended on a file that was taken away."""
@@ -112,8 +133,13 @@ class Site:
         for path, content in self.files.items():
             if (found := await self.read(path)) is not None:
                 require_among(found, {content}, NOTHING_LOST, path)
-            is_excused = self.is_absent(path) or self.has_lost_snapshots
+            is_excused = self.is_absent(path) or self.has_lost(path)
             require(found is not None or is_excused, NOTHING_LOST, f"{path} cannot be read")
+
+
+def image_of(file: Path) -> Path:
+    """Return the image of which a file is a snapshot, or else the file itself."""
+    return file.with_stem(file.stem.partition("@")[0])
 
 
 def require_one_moment(found: Mapping[str, Content], moments: Moments) -> None:

@@ -1,8 +1,8 @@
 """Nodes that keep their file systems mounted, and the rule for their writes."""
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from unittest.mock import patch
 
 from pyiscsi_target.client import CommandFailed, ConnectionLost, Initiator, Portal, Session
@@ -13,6 +13,7 @@ from tests.lifecycle.content import Content
 from tests.lifecycle.hosts import Unit
 from tests.lifecycle.processes import TIMEOUT_S, require
 from tests.lifecycle.roads.disks import Disk
+from tests.lifecycle.roads.trials import Trial
 
 NO_STALE_WRITE = "a node never writes to content that was replaced"
 NO_FALSE_REFUSAL = "a node whose cache is true is not refused"
@@ -28,13 +29,21 @@ class Kind:
     """Whether it may read block 0 of a mounted disk, as LVM does."""
     continues_cmd_sn: bool = False
     """Whether a login that recovers a session has that session's CmdSN."""
+    second_isid: str | None = None
+    """That of a second path, on which it may log in while its disks are mounted."""
     flushes: bool = True
     """If not, it expects every acknowledged write to be durable."""
 
 
 KINDS = {
     "windows": Kind("iqn.1991-05.com.microsoft", "400001370000"),
-    "linux": Kind("iqn.2004-10.com.ubuntu", "00023d000001", rescans=True, continues_cmd_sn=True),
+    "linux": Kind(
+        "iqn.2004-10.com.ubuntu",
+        "00023d000001",
+        rescans=True,
+        continues_cmd_sn=True,
+        second_isid="00023d000002",
+    ),
     "qemu": Kind("iqn.2008-11.org.linux-kvm", "80a1b2c30000", rescans=True),
     "esxi": Kind("iqn.1998-01.com.vmware", "00023d000001", flushes=False),
 }
@@ -50,8 +59,14 @@ class Node:
     is_away: bool = False
     """Whether it is saved, or is silent with its session still open."""
     mounts: dict[int, Disk] = field(default_factory=dict)
+    was_stale: bool = False
+    """Whether it was stale when it was turned off, and has not written since."""
     # Each of these sets lasts until its next boot.
+    missed: set[Disk] = field(default_factory=set)
+    """Mounted disks that have been detached."""
     unflushed: set[Disk] = field(default_factory=set)
+    lost_writes: set[Disk] = field(default_factory=set)
+    """The disks on which it had `unflushed` writes when the power failed."""
     exposed: set[Disk] = field(default_factory=set)
     """Mounted disks that make it stale if they turn out to have changed."""
     stale: set[Disk] = field(default_factory=set)
@@ -67,13 +82,19 @@ class Node:
             self.session.drop()
         self.session = None
 
+    def fall_silent(self) -> None:
+        """Stop responding, but leave the session open."""
+        self.session._connected._transport.pause_reading()
+        self.is_away = True
+
     async def turn_off(self, *, logs_out: bool) -> None:
         if logs_out and self.session is not None and not self.is_away:
             with contextlib.suppress(ConnectionLost):
                 await self.session.logout()
         self.drop()
         self.is_up = self.is_away = False
-        self.mounts, self.unflushed = {}, set()
+        self.was_stale |= bool(self.stale)
+        self.mounts, self.missed, self.unflushed, self.lost_writes = {}, set(), set(), set()
         self.exposed, self.stale, self.doubtful = set(), set(), set()
 
     async def connect(self, portal: Portal, target: str) -> None:
@@ -89,6 +110,14 @@ class Node:
         self.is_up = True
         return None
 
+    async def visit_second_path(self) -> None:
+        """Log in on another path, as a booting node does, while the first path stays in use."""
+        self.log(f"# {self.name} logs in on a second path")
+        first = self.session
+        initiator = replace(self.initiator, isid=bytes.fromhex(self.kind.second_isid))
+        async with Session.connect(first.portal, first.target, initiator, timeout_s=TIMEOUT_S):
+            await first.ping()
+
     def expose(self, disks: Collection[Disk]) -> None:
         """Note that something may have happened to these disks."""
         if self.is_up:
@@ -103,11 +132,26 @@ class Node:
             self.stale.add(disk)
         self.exposed.discard(disk)
 
+    def trials(self, lun: int, disk: Disk) -> Iterator[Trial]:
+        """Yield what a write to the disk that is at a LUN now would put to the test."""
+        if lun not in self.mounts:
+            if self.was_stale:
+                yield Trial.REBOOTED_WRITE
+        elif self.mounts[lun] is not disk:
+            yield Trial.OTHER_DISK
+        elif disk in self.stale & self.missed:
+            yield Trial.RETURNED_DISK
+        elif disk in self.stale & self.lost_writes:
+            yield Trial.LOST_WRITES
+        elif disk in self.stale:
+            yield Trial.STALE_WRITE
+
     async def write(
         self, luns: Mapping[int, Disk], lun: int, data: Content, *, fua: bool, rescans: bool
     ) -> None:
         """Write a block to the disk that is at a LUN now, after mounting that if necessary."""
         disk, unit = luns[lun], Unit(self.session, lun, 512)
+        self.was_stale = False
         if lun not in self.mounts:
             await unit.appearance()
             await unit.start_afresh()

@@ -2,25 +2,29 @@
 
 A step has its own seed, and chooses from the state that it finds. A life uses only the actions of
 one theme and a few others, so that they meet often, and so that one bug does not hide the others.
+It prefers the actions, disks and snapshots with which something is at stake (`trials.py`).
 """
 
 import shlex
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from tests.lifecycle import disturbances, events, power
+from tests.lifecycle import events, power
 from tests.lifecycle.commands import Command
 from tests.lifecycle.drives import MIB, run
 from tests.lifecycle.lab import DESTINATIONS, DISK_DIRECTORIES, Machine
 from tests.lifecycle.losses import PARTS, destroy
+from tests.lifecycle.maintenance import RESTORES
 from tests.lifecycle.processes import require
+from tests.lifecycle.roads import stepping
 from tests.lifecycle.roads.cluster import Cluster
-from tests.lifecycle.roads.disks import RENAMED, Disk, Site
+from tests.lifecycle.roads.disks import DELETED, RENAMED, Disk, Site, image_of
 from tests.lifecycle.roads.nodes import KINDS, Node
+from tests.lifecycle.roads.trials import Trial
 from tests.lifecycle.roads.vault import JOB_KEEPS
 from tests.lifecycle.steps import Step
 from tests.lifecycle.values import SPARE, TARGET, time_of_jobs
@@ -28,6 +32,7 @@ from tests.lifecycle.values import SPARE, TARGET, time_of_jobs
 _NAMES = ("data", "logs", "quorum")
 _SNAPSHOTS = ("monday", "good")
 _COPIED = "replaced with a copy"  # as by a sync tool
+_PROMISING, _POINTLESS = 4, 0.1  # the weights of actions, which are otherwise 1
 _LOCAL_DRIVES = ("system", "data", "extra")
 
 
@@ -39,9 +44,14 @@ def _options(life: Cluster, **shares: float) -> dict[str, bool]:
     return {option: True for option, share in shares.items() if _chance(life, share)}
 
 
+def _prefer[T](life: Cluster, preferred: Sequence[T], others: Sequence[T]) -> T:
+    """Return a choice that is usually one of the `preferred`, if there are any."""
+    return life.random.choice(preferred if preferred and _chance(life, 0.85) else others)
+
+
 def _some(life: Cluster, names: Sequence[str]) -> list[str]:
     """Return the whole group, or one of its disks."""
-    return [*names] if _chance(life, 0.6) else [life.random.choice(names or _NAMES)]
+    return [*names] if _chance(life, 0.75) else [life.random.choice(names or _NAMES)]
 
 
 def _group(life: Cluster) -> list[str]:
@@ -51,6 +61,24 @@ def _group(life: Cluster) -> list[str]:
 def _detached(life: Cluster) -> list[str]:
     disks = life.site.disks
     return [name for name in disks if name not in life.view.disks and disks[name].path.exists()]
+
+
+def _detached_parents(life: Cluster) -> list[str]:
+    return [name for name in _detached(life) if life.site.children_of(life.site.disks[name].path)]
+
+
+def _missed(life: Cluster) -> list[str]:
+    """Return the detached disks that a node still has mounted."""
+    mounted = [disk for node in life.nodes for disk in node.mounts.values()]
+    return [name for name in _detached(life) if life.site.disks[name] in mounted]
+
+
+def _snapshots(life: Cluster) -> list[Path]:
+    return [file for file in life.site.files if image_of(file) != file]
+
+
+def _with_absent_child(life: Cluster, files: Sequence[Path]) -> list[Path]:
+    return [*filter(life.has_only_distant_children, files)] if life.site.is_unplugged else []
 
 
 def _vault(life: Cluster) -> str:
@@ -72,42 +100,32 @@ async def _run_on_any_road(life: Cluster, action: str, **fields: object) -> None
         command = replace(command, files={name: disk.path for name, disk in disks.items()})
         if _chance(life, 0.7):
             await events.stop(life)
-    point = random.randint(1, random.choice((6, 15, 30)))
-    road = random.choice(
-        (*["plain"] * 6, "signal", "cancel", "kill", "kill", "power", "pause", "full")
-    )
-    if road == "signal":
-        await disturbances.interrupt(life, command, random.choice(("SIGINT", "SIGKILL")), point)
-    elif road == "kill" and life.lab.server is not None:
-        await disturbances.kill_server_during(life, command, point)
-    elif road == "cancel" and life.lab.server is not None:
-        await disturbances.cancel(life, command, point // 2 + 1)
-    elif road in ("power", "pause"):
-        await _pause(life, command, point, cuts_power=road == "power")
+    can_boot = action == "restore-disk" and life.lab.server is not None and "alone" not in fields
+    risk = 5 if action in RESTORES and life.reverts_whole_group(command) else 1
+    must_choose = action == "restore-disk" and life.has_newest_backup_of_twin()
+    weights = {
+        "plain": 70 if must_choose else 7,  # only a complete restore shows what it has chosen
+        "full": 1,
+        "boot": 3 * risk * can_boot,
+        stepping.CTRL_C: 1.5,
+        stepping.KILL_COMMAND: 1.5,
+        stepping.KILL_SERVER: 1.5 * risk,
+        stepping.CUT_POWER: 1.5 * risk,
+    }
+    (road,) = random.choices([*weights], [*weights.values()])
+    if road == "plain":
+        await stepping.measure(life, command)
     elif road == "full":
         await events.fill(life, random.choice(("system", "data")), 0)
         await life.run(command)
         if _chance(life, 0.5):
             await life.stop_server("SIGKILL")
         life.make_room()
+    elif road == "boot":
+        await stepping.boot_during(life, command)
     else:
-        await life.run(command)
+        await stepping.disturb(life, command, road)
     await events.start(life)
-
-
-async def _pause(life: Cluster, command: Command, point: int, *, cuts_power: bool) -> None:
-    """Before a command's nth effect, cut the power, or let a node boot and read."""
-    started = await life.start(command, pause_after=point)
-    await started.process.paused_or_ended()
-    life.log(f"  # paused before effect {point}" if started.process.is_paused else "  # ended")
-    if cuts_power:
-        started.process.is_disturbed = started.process.is_paused
-        await started.process.kill()
-        await power.cut_power(life)
-        life.lose_power()
-    elif command.action == "restore-disk" and "alone" not in command.fields:
-        life.check_group(await life.read_served())
-    await life.check([await life.finish(started)])
 
 
 # Nodes
@@ -121,10 +139,14 @@ async def commit(life: Cluster, node: Node) -> None:
     names = {lun: name for lun, name in life.luns().items() if name in life.online}
     luns = {lun: life.site.disks[name] for lun, name in names.items()}
     fua, rescans = node is not life.nodes[0] or _chance(life, 0.5), _chance(life, 0.2)
+    if node.stale and node.kind.second_isid is not None and _chance(life, 0.5):
+        life.trials[Trial.SECOND_PATH] += 1
+        await node.visit_second_path()
     life.log(f"# {node.name} writes {'with' if fua else 'without'} FUA to {[*names.values()]}")
     for lun, disk in luns.items():
         if not fua:
             life.writers[disk] = node
+        life.trials.update(node.trials(lun, disk))
         await node.write(luns, lun, life.model.new_blocks(1), fua=fua, rescans=rescans)
         life.note_moment()
 
@@ -140,8 +162,7 @@ async def _change_node(life: Cluster, node: Node) -> None:
     if event in ("reboots", "shuts down"):
         await node.turn_off(logs_out=event == "shuts down")
     elif event == "is silent" and node.session is not None:
-        node.session._connected._transport.pause_reading()
-        node.is_away = True
+        node.fall_silent()
     else:
         node.drop()
         node.is_away = node.is_up
@@ -157,27 +178,48 @@ async def clear_host(life: Cluster) -> None:
 
 
 async def snapshot(life: Cluster) -> None:
-    name = life.random.choice(_SNAPSHOTS)
+    unused = [name for name in _SNAPSHOTS if name not in _group_snapshots(life)]
+    name = _prefer(life, unused, _SNAPSHOTS)
     disks = [disk for disk in _group(life) if name not in life.view.snapshots(disk)]
     await _run_on_any_road(
         life, "snapshot", snapshot=name, disks=_some(life, disks or _group(life))
     )
 
 
-def _known_snapshot(life: Cluster) -> str:
-    names = sorted({file.stem.partition("@")[2] for file in life.site.files} - {""})
-    return life.random.choice(names or _SNAPSHOTS)
+def _snapshot_name(file: Path) -> str:
+    return file.stem.partition("@")[2]
+
+
+def _known_snapshots(life: Cluster) -> list[str]:
+    return sorted({*map(_snapshot_name, _snapshots(life))}) or [*_SNAPSHOTS]
+
+
+def _group_snapshots(life: Cluster) -> list[str]:
+    """Return the names of the snapshots that all disks of the group have."""
+    found = [life.view.snapshots(disk) for disk in _group(life)]
+    return [name for name in _SNAPSHOTS if all(name in snapshots for snapshots in found)]
 
 
 async def restore_snapshot(life: Cluster) -> None:
     options = _options(life, force=0.6, alone=0.1, with_reservations=0.1)
+    name = _prefer(life, _group_snapshots(life), _known_snapshots(life))
     disks = _some(life, _group(life))
-    await _run_on_any_road(life, "restore", snapshot=_known_snapshot(life), disks=disks, **options)
+    if _missed(life) and _chance(life, 0.5):
+        disks = [life.random.choice(_missed(life))]
+        options["alone"] = True
+    await _run_on_any_road(life, "restore", snapshot=name, disks=disks, **options)
 
 
 async def delete_snapshot(life: Cluster) -> None:
-    disks = _some(life, _group(life))
-    await _run_on_any_road(life, "delete-snapshot", snapshot=_known_snapshot(life), disks=disks)
+    files = _snapshots(life)
+    parents = _with_absent_child(life, files) or [*filter(life.site.children_of, files)]
+    name = _prefer(life, [*map(_snapshot_name, parents)], _known_snapshots(life))
+    disks = [disk for disk in _group(life) if name in life.view.snapshots(disk)]
+    disks = _some(life, disks or _group(life))
+    images = {str(image_of(file)) for file in parents if _snapshot_name(file) == name}
+    if images and _chance(life, 0.7):  # or another disk's child might be the reason to refuse
+        disks = [life.random.choice([*life.site.named(images)] or disks)]
+    await _run_on_any_road(life, "delete-snapshot", snapshot=name, disks=disks)
 
 
 async def back_up(life: Cluster) -> None:
@@ -195,10 +237,10 @@ async def restore_backup(life: Cluster) -> None:
 
 
 async def delete_backup(life: Cluster) -> None:
-    if life.vault.contents:
-        await _run_on_any_road(
-            life, "delete-backup", folder=str(life.random.choice([*life.vault.contents]))
-        )
+    if backups := [*life.vault.contents]:
+        parents = _with_absent_child(life, backups) or [*filter(life.site.children_of, backups)]
+        folder = _prefer(life, parents, backups)
+        await _run_on_any_road(life, "delete-backup", folder=str(folder))
 
 
 # Disks and children
@@ -239,7 +281,9 @@ async def add_child(life: Cluster) -> None:
         }
     if not (choices := sorted(path for path in parents if path.suffix != ".img")):
         return
-    parent, name = random.choice(choices), f"child{len(life.moments)}"
+    detached = [site.disks[name].path for name in _detached(life) if name in _NAMES]
+    parent = _prefer(life, [path for path in detached if path in choices], choices)
+    name = f"child{len(life.moments)}"
     first, second = (life.lab.root / directory for directory in DISK_DIRECTORIES)
     directory = second if parent.parent == second else random.choice((first, second, second))
     path = directory / f"{name}{parent.suffix}"
@@ -247,29 +291,36 @@ async def add_child(life: Cluster) -> None:
         return
     fields = {"disk": str(path), "create": True, "parent": str(parent), "target": SPARE}
     await _add(life, name, Disk(path, parents[parent], parent), Command("attach", fields))
-    if name in life.view.disks and _chance(life, 0.5):
+    if name in life.view.disks and _chance(life, 0.65):
         await life.run(Command("detach", {"disk": name}))
 
 
 async def detach(life: Cluster) -> None:
-    name = life.random.choice([*life.view.disks] or _NAMES)
-    await life.run(Command("detach", {"disk": name, **_options(life, force=0.5)}))
+    only_copies = life.only_copies()
+    name = _prefer(life, only_copies or _group(life), [*life.view.disks] or _NAMES)
+    options = _options(life, force=0.2 if only_copies else 0.6)
+    await life.run(Command("detach", {"disk": name, **options}))
 
 
 async def use_detached(life: Cluster) -> None:
     """Attach, delete, expand or compact a detached disk."""
     if not _detached(life):
         return await detach(life)
-    name = life.random.choice(_detached(life))
-    disk, use = life.site.disks[name], life.random.choice(("attach", "attach", "delete", "change"))
+    name = _prefer(life, _detached_parents(life) or _missed(life), _detached(life))
+    disk, uses = life.site.disks[name], ("attach", "delete", "resize", "compact")
+    weights = (1, 1, 2, 1) if life.site.children_of(disk.path) else (4, 2, 1, 1)
+    (use,) = life.random.choices(uses, weights)
     if use == "attach":
         fields = {"disk": str(disk.path), "target": SPARE if name.startswith("child") else TARGET}
         await _add(life, name, disk, Command("attach", fields))
     elif use == "delete":
         await life.run(Command("delete-image", {"name": name, "confirm": name, "snapshots": True}))
     else:
-        line = life.random.choice(("disk resize {} 6MiB", "disk compact {}")).format(disk.path)
-        await life.run_tool(line.split())
+        if life.site.children_of(disk.path) and _chance(life, 0.8):
+            await events.stop(life)  # or the lock of a served child would protect the parent
+        size = [f"{life.random.randint(5, 8)}MiB"] if use == "resize" else []
+        folder = ["--parent-folder", str(life.lab.root)]  # or a distant parent would be refused
+        await life.run_tool(["disk", use, str(disk.path), *size, *folder])
     return None
 
 
@@ -319,9 +370,9 @@ async def lose_file(life: Cluster) -> None:
     choices = [*site.files] if _chance(life, 0.3) else images
     if not (files := [file for file in choices if file.exists()]):
         return
-    file, fate = random.choice(files), random.choice(("deleted", "deleted", RENAMED, _COPIED))
+    file, fate = random.choice(files), random.choice((DELETED, DELETED, RENAMED, _COPIED))
     if fate == _COPIED and file in images:  # that would be a deliberate replacement
-        fate = "deleted"
+        fate = DELETED
     life.log(f"# {file} is {fate}")
     other = file.with_name(f"old {len(life.moments)} {file.name}")
     if fate == _COPIED:
@@ -343,7 +394,8 @@ async def rescue(life: Cluster) -> None:
 
 async def maintain(life: Cluster) -> None:
     """Run commands that may reopen a disk, but must not change its data."""
-    disk, target = {"disk": life.random.choice(_group(life))}, {"name": SPARE, "force": True}
+    disk = {"disk": _prefer(life, life.only_copies(), _group(life))}
+    target = {"name": SPARE, "force": True}
     choices = (
         [("change-disk", {**disk, "set": [f"thin={life.random.choice(('true', 'false'))}"]})],
         [("grow", {**disk, "size": "6MiB"})],
@@ -393,6 +445,8 @@ def _new_machine(life: Cluster, *, is_move: bool) -> None:
     """Change the host name, the MAC address or both. A move also copies the state directory."""
     lab, site, number = life.lab, life.site, life.random.randrange(10**6)
     changes = [{"name": f"host{number}"}, {"mac": number}, {"name": f"host{number}", "mac": number}]
+    if is_move:  # only the state directory then tells the two machines apart
+        changes += [{"mac": number}] * 2
     lab.machine = site.machine = replace(site.machine, **life.random.choice(changes))
     life.log(f"# the lab {'is copied to' if is_move else 'now runs on'} {site.machine}")
     if is_move:
@@ -400,12 +454,12 @@ def _new_machine(life: Cluster, *, is_move: bool) -> None:
         run("cp", "--archive", old, lab.state_dir)
         shutil.rmtree(old)
         lab.settle()
-        site.backups = {}
+        site.backups = set()
 
 
 async def change_machine(life: Cluster) -> None:
     await life.stop_server()
-    _new_machine(life, is_move=_chance(life, 0.3))
+    _new_machine(life, is_move=_chance(life, 0.4))
     await life.check()
 
 
@@ -458,20 +512,59 @@ async def recover_server(life: Cluster) -> None:
     await life.check([done])
 
 
-_THEMES = (
-    (snapshot, snapshot, restore_snapshot, restore_snapshot, delete_snapshot),
+THEMES = (
+    (snapshot, restore_snapshot, restore_snapshot, restore_snapshot, delete_snapshot),
     (back_up, restore_backup, restore_backup, restore_snapshot, heed_alert),
     (lose_file, back_up, restore_backup, restore_snapshot, heed_alert),
     (lose_file, stop, detach, use_detached, heed_alert),
     (lose_file, rescue, maintain, snapshot, delete_snapshot),
     (add_child, add_child, plug, delete_snapshot, delete_backup, back_up),
     (add_child, detach, use_detached, use_detached, restore_snapshot),
+    (detach, use_detached, restore_backup, restore_snapshot),
     (back_up, back_up, change_machine),
     (back_up, recover_server, restore_backup, heed_alert),
     (back_up, run_twin, restore_backup, change_machine),
     (cut_power, cut_power, stop, restore_snapshot, clear_host),
     (detach, use_detached, add_disk, exchange_luns, use_other_file, restore_backup),
 )
+
+# Whether an action is likely to lead to a trial, or to prepare one
+_IS_PROMISING: dict[Callable[..., object], Callable[[Cluster], object]] = {
+    snapshot: lambda life: not _group_snapshots(life),
+    restore_snapshot: _missed,
+    delete_snapshot: lambda life: _with_absent_child(life, _snapshots(life)),
+    back_up: lambda life: life.twin is None and life.vault.contents.keys() - life.site.backups,
+    restore_backup: lambda life: life.has_newest_backup_of_twin() or _missed(life),
+    delete_backup: lambda life: _with_absent_child(life, [*life.vault.contents]),
+    add_child: lambda life: {*_detached(life)} & {*_NAMES} and not _detached_parents(life),
+    detach: lambda life: life.only_copies() or not (life.site.lost or _detached(life)),
+    use_detached: _detached_parents,
+    lose_file: lambda life: not life.only_copies() and life.online.keys() & {*_NAMES},
+    stop: Cluster.only_copies,
+    plug: lambda life: (
+        not life.site.is_unplugged
+        and any(map(life.has_only_distant_children, [*life.site.files, *life.vault.contents]))
+    ),
+    run_twin: lambda life: life.twin is None,
+}
+_IS_POINTLESS: dict[Callable[..., object], Callable[[Cluster], object]] = {
+    snapshot: lambda life: len(_group_snapshots(life)) == len(_SNAPSHOTS),
+    restore_snapshot: lambda life: not _snapshots(life),
+    delete_snapshot: lambda life: not _snapshots(life),
+    restore_backup: lambda life: not life.vault.contents,
+    delete_backup: lambda life: not life.vault.contents,
+    detach: lambda life: not life.luns(),
+    rescue: lambda life: all(file.exists() for file in life.site.lost),
+    plug: lambda life: not any(disk.parent for disk in life.site.disks.values()),
+}
+
+
+def _weight(life: Cluster, action: Callable[..., object]) -> float:
+    if action in _IS_POINTLESS and _IS_POINTLESS[action](life):
+        return _POINTLESS
+    if action in _IS_PROMISING and _IS_PROMISING[action](life):
+        return _PROMISING
+    return 1
 
 
 async def _build(life: Cluster, seed: int) -> None:
@@ -502,20 +595,24 @@ async def _take(life: Cluster, action, seed: int) -> None:
         return
     await events.start(life)
     for node in life.nodes:
-        if _chance(life, 0.55):
-            await commit(life, node)
-        if _chance(life, 0.4):
+        if node.is_away and _chance(life, 0.6):
             await _change_node(life, node)
-    if _chance(life, 0.4):
+        if _chance(life, 0.65):
+            await commit(life, node)
+        if _chance(life, 0.3):
+            await _change_node(life, node)
+    # Connected nodes would be another reason to refuse, and a signal would discard the only copy.
+    has_only_copy = bool(life.only_copies())
+    if _chance(life, 0.85 if has_only_copy else 0.5):
         await life.save_nodes()
-    if _chance(life, 0.15):
+    if _chance(life, 0.03 if has_only_copy else 0.15):
         await life.stop_server(life.random.choice(("SIGTERM", "SIGKILL")))
         await life.check()
     await action(life)
 
 
 async def _finish(life: Cluster) -> None:
-    """Reconnect whatever is offline, so that it is judged too."""
+    """Reconnect whatever is offline, and close whatever is open, so that it is judged too."""
     if life.site.is_unplugged:
         await plug(life)
     await events.start(life)
@@ -524,13 +621,15 @@ async def _finish(life: Cluster) -> None:
             await _change_node(life, node)
         await commit(life, node)
     await life.check()
+    await events.stop(life)  # an open disk may work although it could not be opened again
 
 
-def steps(seed: int, count: int) -> Iterator[Step]:
+def steps(life: Cluster, seed: int, theme: int, count: int) -> Iterator[Step]:
     random = Random(seed)
-    others = [random.choice(random.choice(_THEMES)) for _ in range(random.randint(0, 2))]
-    actions = [*random.choice(_THEMES), *others]
+    others = [random.choice(random.choice(THEMES)) for _ in range(random.randint(0, 2))]
+    actions = [*THEMES[theme], *others]
     yield Step(_build, seed)
     for _ in range(count):
-        yield Step(_take, random.choice(actions), random.randrange(10**9))
+        (action,) = random.choices(actions, [_weight(life, action) for action in actions])
+        yield Step(_take, action, random.randrange(10**9))
     yield Step(_take, _finish, 0)

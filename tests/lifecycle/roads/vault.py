@@ -1,5 +1,6 @@
 """The destination that a server shares with its twin, and the rules of retention."""
 
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -9,9 +10,10 @@ from tests.lifecycle.backups import Copy, expired
 from tests.lifecycle.commands import Run
 from tests.lifecycle.content import Content, content_of
 from tests.lifecycle.images import Image
-from tests.lifecycle.lab import View
+from tests.lifecycle.lab import Machine, View
 from tests.lifecycle.processes import Violation, require
 from tests.lifecycle.roads.disks import NOTHING_LOST, Site
+from tests.lifecycle.roads.trials import Trial
 
 JOB_KEEPS = 2
 OWN_EXPIRE = "a job deletes its own old backups"
@@ -19,9 +21,11 @@ OTHERS_STAY = "a job deletes no backup from another state directory"
 
 
 class Vault:
-    def __init__(self) -> None:
+    def __init__(self, trials: Counter[Trial]) -> None:
+        self._trials = trials
         self.contents: dict[Path, dict[str, Content]] = {}
         self.makers: dict[Path, Site] = {}
+        self._machines: dict[Path, Machine] = {}
         self._copies: dict[Path, dict[str, Copy]] = {}
 
     def copies_of(self, name: str, backups: Iterable[Path]) -> set[Content]:
@@ -37,7 +41,8 @@ class Vault:
                 raise Violation(NOTHING_LOST, error) from error
             if path not in self.contents:
                 self.contents[path], self.makers[path] = found, site
-                site.backups[path] = site.machine
+                site.backups.add(path)
+                self._machines[path] = site.machine
                 self._copies[path] = {
                     name: Copy(Image(set()), image.seed, (), 0, name, None)
                     for name, image in images
@@ -46,7 +51,7 @@ class Vault:
         gone = self.contents.keys() - view.backups.keys()
         for run in runs:
             if run.action == "delete-backup":
-                gone.discard(Path(run.fields["folder"]))
+                gone -= {*map(Path, run.command.folders)}
             elif run.action == "run-backup-job" or "keep" in run.fields:
                 gone -= self._check_retention(site, run, gone)
         require(not gone, NOTHING_LOST, gone)
@@ -55,21 +60,23 @@ class Vault:
     def _check_retention(self, site: Site, run: Run, gone: set[Path]) -> set[Path]:
         """Returns the backups that a job was allowed to delete."""
         keep = run.fields.get("keep", JOB_KEEPS)
-        require(gone <= site.backups.keys(), OTHERS_STAY, gone - site.backups.keys())
+        require(gone <= site.backups, OTHERS_STAY, gone - site.backups)
         copies = {path: self._copies[path] for path in self.contents}
-        now = site.machine
-        # A renamed host cannot be told from a clone, but every new container has another name.
-        own = {
-            path: copies[path]
-            for path, then in site.backups.items()
-            if path in copies
-            and (then.name == now.name or (then.is_container and now.is_container))
-        }
+        alike = {path for path in copies if _is_same_host(self._machines[path], site.machine)}
+        own = {path: copies[path] for path in alike & site.backups}
         has_twin = any(maker is not site for maker in self.makers.values())
         may_be_needed = any(
             disk.may_be_unreadable or (disk.parent and disk.parent.parent.parent in self.makers)
             for disk in site.disks.values()
         )
+        if run.succeeded and expired(copies, keep) & (alike - site.backups):
+            self._trials[Trial.FOREIGN_BACKUP] += 1
         if run.succeeded and not (has_twin or may_be_needed):
+            self._trials[Trial.OWN_BACKUP] += bool(expired(own, keep))
             require(expired(own, keep) <= gone, OWN_EXPIRE, expired(own, keep) - gone)
         return expired(copies, keep)
+
+
+def _is_same_host(then: Machine, now: Machine) -> bool:
+    """A renamed host cannot be told from a clone, but every new container has another name."""
+    return then.name == now.name or (then.is_container and now.is_container)
