@@ -9,6 +9,7 @@ import pytest
 from pyiscsi_target.admin.actions.all import ACTIONS
 from tests.lifecycle.drives import TOOLS
 from tests.lifecycle.effects import EFFECTS
+from tests.lifecycle.planted import BUGS, STEPS
 from tests.support.servers.server import ROOT
 from tests.support.system.capabilities import FUSE, LOOP_DEVICES, NAMESPACES
 from tests.support.system.process import tool
@@ -34,6 +35,12 @@ def test_the_simulation_checks_the_effect_of_every_action():
     assert {action.model_fields["action"].default for action in ACTIONS} == EFFECTS.keys()
 
 
+@pytest.mark.parametrize("name", BUGS)
+def test_each_bug_can_still_be_planted(name):
+    source = (ROOT / "pyiscsi_target" / BUGS[name].file).read_text()
+    assert source.count(BUGS[name].correct) == 1
+
+
 @pytest.mark.exhaustive(after=1)
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seeds", ["32", "10 40 33 35"])
@@ -53,6 +60,11 @@ def test_a_lab_survives_its_whole_life(seeds):
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_a_cluster_keeps_its_data_on_every_road():
-    # These restore snapshots of one name, stop with a deleted image, move the lab, and cut the
-    # power under ESXi.
-    simulate("271151078 271151088 271151097 271151177")
+    seeds = dict.fromkeys(str(bug.seed) for bug in BUGS.values())
+    simulate(f"{' '.join(seeds)} --steps={STEPS}")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_a_healthy_lab_is_rebuilt_with_the_same_names_and_luns():
+    simulate("996")
