@@ -87,6 +87,7 @@ class DriveEstimate:
         self._syncing: Batch | None = None  # the batch of the running sync, unless it is empty
         self._sync_began_s = 0.0
         self._repeats_probe = False
+        self._batches_until_probe = 0
         self._start_over()
         self._set_limits()
 
@@ -122,15 +123,21 @@ class DriveEstimate:
     def sync_ended(self, has_succeeded: bool) -> None:
         synced, ended_s = self._syncing, monotonic()
         sync_s = ended_s - self._sync_began_s
+        # Another served disk's batch is no fixed cost. Each disk would otherwise enlarge its
+        # batches because the other one has, and commits would wait for both.
+        other_syncs = self._drive.running_syncs - (synced is not None)
+        was_alone = not other_syncs and self._drive.synced_at_s <= self._sync_began_s
         if has_succeeded and sync_s > SLOW_FACTOR * self._target_s():
             self._start_over()
+            if was_alone:  # otherwise, a probe would only hold the writes back
+                self._batches_until_probe = 0
         elif synced is None:  # as when FUA writes share a sync
             return
         if synced is not None:
             self._syncing = None
             self._drive.running_syncs -= 1
             if has_succeeded and synced.is_probe:
-                self._learn_fixed_cost(synced, sync_s)
+                self._learn_fixed_cost(synced, sync_s, was_alone)
             elif has_succeeded:
                 self._learn_rates(synced, sync_s, age_s=ended_s - synced.began_s)
             self._drive.synced_at_s = ended_s
@@ -144,7 +151,6 @@ class DriveEstimate:
         self._bytes_per_s, self._regions_per_s = MIN_BYTES / SYNC_S, MIN_REGIONS / SYNC_S
         self._runs_per_s = self._regions_per_s
         self.shortest_counted_bytes = 1  # `SMALL_WRITE_BYTES` for an SSD
-        self._batches_until_probe = 0
 
     def _learn_rates(self, synced: Batch, sync_s: float, age_s: float) -> None:
         """Adapt to a sync that took `sync_s`, and ended `age_s` after its batch's first write."""
@@ -165,12 +171,9 @@ class DriveEstimate:
         if has_no_seeks and synced.size_bytes >= SSD_BYTES_PER_S * sync_s:
             self.shortest_counted_bytes = SMALL_WRITE_BYTES
 
-    def _learn_fixed_cost(self, probe: Batch, sync_s: float) -> None:
+    def _learn_fixed_cost(self, probe: Batch, sync_s: float, was_alone: bool) -> None:
         drive = self._drive
         fixed_cost_s = max(0.0, sync_s - probe.size_bytes / self._bytes_per_s)
-        # Another served disk's batch is no fixed cost. Each disk would otherwise enlarge its
-        # batches because the other one has, and commits would wait for both.
-        was_alone = not drive.running_syncs and drive.synced_at_s <= self._sync_began_s
         begins_enlarging = self._target_s() == SYNC_S < FIXED_COST_FACTOR * fixed_cost_s
         self._repeats_probe = was_alone and begins_enlarging and not self._repeats_probe
         if self._repeats_probe:  # the first one may have met a stall

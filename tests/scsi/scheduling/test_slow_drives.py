@@ -9,7 +9,7 @@ from pyiscsi_target.client.cdbs import synchronize_cache_10, write_16
 from pyiscsi_target.scsi.task import Status
 from tests.support.storage import limited_disk
 from tests.support.storage.images import GIB, MIB
-from tests.support.storage.limited_disk import PAGE
+from tests.support.storage.limited_disk import BATCH_MIB, PAGE
 from tests.support.storage.logical_unit import settle
 
 disk, make_disk = limited_disk.disk, limited_disk.make_disk
@@ -168,6 +168,15 @@ async def test_two_busy_disks_keep_their_batches_short(make_disk, fixed_s):
     drive = Drive(first, second, fixed_s=fixed_s)
     await drive.run([first.write, second.write] * 300, depth=64)
     assert max(drive.syncs_s) < fixed_s + 1
+
+
+async def test_sync_that_another_disk_has_slowed_down_is_not_followed_by_a_probe(make_disk):
+    disk, log = make_disk(), make_disk()
+    log.write(PAGE)
+    log.send(synchronize_cache_10())
+    drive = Drive(disk, fixed_s=1.2)
+    await drive.run([disk.write] * 10 * BATCH_MIB)
+    assert len(drive.syncs_s) <= 11
 
 
 async def test_probe_is_not_written_until_the_previous_sync_has_ended(disk):
