@@ -205,13 +205,14 @@ def _with_commits(load: Workload, node_count: int) -> Workload:
     """Return a load during which its only node commits, or a second node that does nothing else."""
     log_option = "-l" if node_count == 1 else "-L"
     whose = "the same node's" if node_count == 1 else "another node's"
+    suffix = ", thread route" if load.route is Route.THREADS else ""
     return replace(
         load,
         name=f"commits-{load.name}-{node_count}",
-        title=f"{load.title.capitalize()} during {whose} commits",
+        title=f"{load.title.capitalize()} during {whose} commits{suffix}",
         arguments=f"{load.arguments} -n {node_count} {log_option} {{log_lun}}",
         formats=(VHDX,),
-        commits_title=f"Commits during {whose} {load.title}",
+        commits_title=f"Commits during {whose} {load.title}{suffix}",
     )
 
 
@@ -224,7 +225,7 @@ _COMMITS = (
     _with_commits(_CACHED_SCAN, 2),
     *(_with_commits(_FLUSHED_COPY, node_count) for node_count in (1, 2)),
     *(
-        _with_commits(load.variant("threads", "thread route", route=Route.THREADS), 2)
+        _with_commits(load.variant("threads", route=Route.THREADS), 2)
         for load in (_SCAN, _CACHED_SCAN, _FLUSHED_COPY)
     ),
 )

@@ -46,7 +46,7 @@ def test_five_bursts_a_second_are_not_frequent(database, burst):
 
 
 @pytest.mark.parametrize(
-    ("latency_s", "turn_bytes"), [(0.0002, 512 * KIB), (0.008, 2 * MIB), (0.6, 8 * MIB)]
+    ("latency_s", "turn_bytes"), [(0.0002, 512 * KIB), (0.008, 3 * MIB), (0.6, 8 * MIB)]
 )
 def test_turn_follows_the_commits_that_nothing_has_delayed(database, latency_s, turn_bytes):
     database.commit(1, latency_s=latency_s)
@@ -57,4 +57,13 @@ def test_turn_follows_the_commits_that_nothing_has_delayed(database, latency_s, 
 def test_turn_grows_after_the_drive_has_slowed_down(database):
     database.commit(1, latency_s=0.0002)
     database.commit(500, latency_s=0.008)
-    assert database.commits.turn_bytes() == 2 * MIB
+    assert database.commits.turn_bytes() == 3 * MIB
+
+
+def test_delay_of_concurrent_commits_counts_once(database):
+    database.commit(3, latency_s=0.001)
+    started_s = database.now_s
+    database.now_s += 0.011
+    for _ in range(8):
+        database.commits.record(started_s)
+    assert database.commits.delay_s == pytest.approx(0.01, rel=0.01)

@@ -141,15 +141,15 @@ async def test_files_on_one_drive_alternate(file, other, turns, monkeypatch):
     assert [taker for taker, _ in turns.taken] == [file, other, file, other]
 
 
-@pytest.mark.parametrize(("gap_s", "pause_s"), [(0.0, 0.029), (0.02, 0.009)])
-async def test_pause_is_as_long_as_the_turn_delayed_the_commits(file, monkeypatch, gap_s, pause_s):
-    delays_s = []
-    monkeypatch.setattr(large_writes, "monotonic", iter((0.0, 0.03)).__next__)
-    monkeypatch.setattr(large_writes.Turns, "start_next_after", lambda _, s: delays_s.append(s))
-    file._inline.device.commits.latency_s = 0.001
-    file._inline.device.commits.gap_s = gap_s
+@pytest.mark.parametrize(("delay_s", "pause_s"), [(0.005, 0.0), (0.012, 0.014), (1.0, 0.02)])
+async def test_pause_gives_the_commits_the_time_that_they_lost(file, monkeypatch, delay_s, pause_s):
+    timers_s = []
+    monkeypatch.setattr(large_writes, "monotonic", iter((0.0, 0.01)).__next__)
+    monkeypatch.setattr(large_writes.Turns, "start_next_after", lambda _, s: timers_s.append(s))
+    file._inline.device.commits.delay_s = delay_s
     await start(file, 0, LARGE)
-    assert delays_s[-1] == pytest.approx(pause_s)
+    assert timers_s[-1] == pytest.approx(pause_s)
+    assert not file._inline.device.commits.delay_s
 
 
 async def test_file_that_hangs_does_not_keep_the_turn(file, other, turns):
