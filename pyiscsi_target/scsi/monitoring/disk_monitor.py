@@ -59,12 +59,8 @@ class DiskMonitor:
 
     @never_raises
     def sample(self) -> None:
-        """Notice what no command reports. This is called every second."""
+        """Sample the writes, and record a failover once its suspect is not responding."""
         self.failover_watch.sample_writes()
-        self._check_suspect()
-
-    def _check_suspect(self) -> None:
-        """Record the failover from a new holder as soon as it is reported as not responding."""
         host = self.failover_watch.suspect
         if host is None:
             return
@@ -208,7 +204,7 @@ class DiskMonitor:
             _times_of(session, now_s) for session in nexuses if session.initiator_name == watch.user
         ]
         watch.reservations_changed(before, now, by, now_s, sessions, action)
-        self._check_suspect()
+        self.sample()  # the preempted host may already be known not to respond
         self.writing_hosts.last = None  # the next write tells who uses the disk now
         if now.reservation is not None:
             self.writing_hosts.reserved()
