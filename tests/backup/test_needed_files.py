@@ -9,6 +9,7 @@ from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
 from pyiscsi_target.disks.identity import known_images
 from pyiscsi_target.state.store import StateError
 from pyiscsi_target.storage.images.snapshots import list_snapshots
+from pyiscsi_target.storage.snapshot_names import parse_snapshot_path
 from tests.support.frontends.commands import change, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 
@@ -50,6 +51,8 @@ class Site:
             "disk", "create", child, "--parent", parent, "--parent-folder", self.directory
         )
         await change(self.file, "disk", "attach", child, "--no-target")
+        if snapshot := parse_snapshot_path(parent):  # creating the child has exempted it
+            await change(self.file, "disk", "change-snapshot", snapshot.name, "data", "--expire")
         await change(self.file, "disk", "detach", "child")
         return child
 

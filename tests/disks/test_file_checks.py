@@ -39,7 +39,7 @@ def test_the_suggested_command_creates_the_disk(tmp_path, name, keys):
         done("create", keys["differencing_of"], "--size", SIZE)
     disk = DiskConfig.model_validate({"path": str(image), **keys})
     message = refusal(image, DiskRecord(disk.image_format), **keys)
-    program, group, *arguments = shlex.split(message.partition("disk, run: ")[2])
+    program, group, *arguments = shlex.split(message.rpartition(" run: ")[2])
     assert (program, group) == ("pyiscsi-target", "disk")
     done(*arguments)
     require_right_file(image, disk, DiskRecord(disk.image_format))

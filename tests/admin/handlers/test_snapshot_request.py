@@ -12,7 +12,6 @@ from pyiscsi_target.admin.control.messages import on_progress
 from pyiscsi_target.admin.control.requests import ChangeSnapshotRequest, SnapshotRequest
 from pyiscsi_target.admin.handlers.snapshot_request import change_labels, change_snapshots
 from pyiscsi_target.admin.handlers.snapshots import _StillBusy
-from pyiscsi_target.disks.dependents import Dependents
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.deletion_mark import deletion_mark
@@ -31,7 +30,7 @@ class Disks(_Files):
     """Raw files with the snapshot "old", which no request changes: it only lists its `steps`."""
 
     def __init__(self, directory, held):
-        super().__init__([], held, None, Dependents)
+        super().__init__([], held, None)
         self.images = {name: directory / f"{name}.img" for name in NAMES}
         for image in self.images.values():
             image.write_bytes(bytes(512))
