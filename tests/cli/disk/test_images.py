@@ -428,10 +428,14 @@ def test_unused_space_is_reported(tmp_path):
     assert done("check", path) == f"{path}: no errors found\n"
 
 
-@pytest.mark.parametrize(("name", "kind"), [("d.img", "dynamic"), ("d.vhd", "fixed")])
+@pytest.mark.parametrize(
+    ("name", "kind"), [("d.img", "dynamic"), ("d.vhd", "fixed"), ("d.vhdx", "fixed")]
+)
 def test_compact_rejects_raw_and_fixed_images(tmp_path, name, kind):
     done("create", tmp_path / name, "--size", "1M", "--kind", kind)
+    os.utime(tmp_path / name, (1, 1))
     assert "only dynamic and differencing" in refused("compact", tmp_path / name)
+    assert (tmp_path / name).stat().st_mtime == 1
 
 
 # merge
