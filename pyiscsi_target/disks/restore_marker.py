@@ -39,6 +39,7 @@ from .identity.document import IdentityRecord, Records, RestoreRecord, load_reco
 from .identity.records import state_errors
 
 _RESTORE_AGAIN = "Restore again"
+_SUFFIX = ".restoring"
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -282,10 +283,11 @@ def _disks_of(restore_id: str | None, records: Records) -> list[str]:
     return names
 
 
-def awaited_backup(state_dir: Path, disk: str) -> Path | None:
-    """Return the backup that a disk needs, because its restore has not completed."""
-    folder = _arguments_in(_marker_file(state_dir, disk)).get("folder")
-    return Path(folder) if isinstance(folder, str) else None
+def awaited_backups(state_dir: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield each marker file with the backup that it awaits, even if its disk is detached."""
+    for file in sorted(state_dir.glob(f"*{_SUFFIX}")):
+        if isinstance(folder := _arguments_in(file).get("folder"), str):
+            yield file, Path(folder)
 
 
 def has_marker(state_dir: Path, disk: str) -> bool:
@@ -345,7 +347,7 @@ def _arguments_in(file: Path) -> dict[str, Any]:
 
 
 def _marker_file(state_dir: Path, disk: str) -> Path:
-    return state_dir / f"{disk}.restoring"
+    return state_dir / f"{disk}{_SUFFIX}"
 
 
 def _location(file: Path) -> str:

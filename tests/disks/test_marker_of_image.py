@@ -100,3 +100,24 @@ async def test_repeated_restore_replaces_a_disk_that_has_lost_a_parent(
         await succeeds(*lab.words, "--config", lab.file)
     async with lab.serving():
         assert not_ready(lab) == []
+
+
+async def test_marker_of_a_detached_disk_keeps_its_backup(tmp_path, monkeypatch):
+    lab, folder = Database(tmp_path, monkeypatch), tmp_path / "backups"
+    await lab.save("backup")
+    (monday,) = (image.parents[1] for image in folder.glob("*/*/data.img"))
+    await succeeds("backup", lab.file, folder)
+    lab.words = ["backups", "restore", monday, *NAMES]
+    async with lab.serving():
+        await lab.fail_at("logs")
+        for disk in NAMES:
+            await lab.run(f"disk detach {disk} --force")
+    await succeeds("disk", "attach", lab.image("other"), "--size", MIB, "--config", lab.file)
+    lab.config = load_config(lab.file)
+    async with lab.serving():
+        await succeeds("backup", lab.file, folder, "--keep", 1)
+        assert monday.exists()
+        for disk in NAMES:
+            (lab.state / f"{disk}.restoring").unlink()
+        await succeeds("backup", lab.file, folder, "--keep", 1)
+        assert not monday.exists()
