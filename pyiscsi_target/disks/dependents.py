@@ -46,7 +46,7 @@ The function blocks. It is passed down from `backup.originals`, which this packa
 # A directory whose thread reads no image for this long counts as hung. A sleeping drive needs
 # several seconds to spin up, and may have a child that no record lists.
 STALL_S = 10.0
-OPENING_STALL_S = 2.0  # with `trusts_records`, because hosts wait for a disk that is being opened
+SHORT_STALL_S = 2.0  # for a listing, and for opening a disk, which hosts wait for
 _START_NEXT_S = 0.05  # if a directory takes longer than this, start on the next one
 
 
@@ -92,15 +92,18 @@ class Dependents:
         backup_with: FindBackup = lambda path: None,
         *,
         trusts_records: bool = False,
+        waits_briefly: bool = False,
     ) -> None:
         """Create a lookup for the disks of some configs. It reads nothing yet.
 
         With `trusts_records`, only the parent's own directory is searched, and a disk whose parents
-        are recorded is examined only if they include the image in question.
+        are recorded is examined only if they include the image in question. It implies
+        `waits_briefly`, with which a sleeping drive may count as hung.
         """
         self._configs = configs
         self._backup_with = backup_with
         self._trusts_records = trusts_records
+        self._stall_s = SHORT_STALL_S if waits_briefly or trusts_records else STALL_S
         self._locks: dict[Hashable, Lock] = {}
         self._results: dict[Hashable, Any] = {}
         self._state_error: StateError | None = None
@@ -222,12 +225,23 @@ class Dependents:
         return [self, *filter(None, others)]
 
     def _lookup_of(self, file: Path) -> Dependents | None:
+        """Return the lookup for another config, unless that is invalid, or its state hangs."""
         own = {config.source.file.resolve() for config in self._configs if config.source.file}
-        if file.resolve() not in own and self._backup_with(file) is None:
+        if file.resolve() in own or self._backup_with(file) is not None:
+            return None
+        loaded = []
+
+        def load() -> None:
             with suppress(ConfigError):  # it may have nothing to do with the image
-                configs = [load_config(file)]
-                return Dependents(configs, self._backup_with, trusts_records=self._trusts_records)
-        return None
+                lookup = Dependents(
+                    [load_config(file)], self._backup_with, trusts_records=self._trusts_records
+                )
+                lookup._stall_s = self._stall_s
+                lookup._known()
+                loaded.append(lookup)
+
+        _run_unless_stalled({file: load}, {}, self._stall_s)
+        return loaded[0] if loaded else None
 
     def _links_in(self, directory: Path, image_format: ImageFormat) -> dict[FileId, list[Link]]:
         """Return the links of the images in a directory, by the `identity` of the parent."""
@@ -278,8 +292,7 @@ class Dependents:
             directory: partial(self._read, survey, directory, found, directory in searched)
             for directory, found in by_directory.items()
         }
-        stall_s = OPENING_STALL_S if self._trusts_records else STALL_S
-        _run_unless_stalled(calls, survey.progress_s, stall_s)
+        _run_unless_stalled(calls, survey.progress_s, self._stall_s)
         examined = survey.examined.copy()
         links = survey.links.copy()
         for disk in disks:

@@ -21,12 +21,14 @@ def keep_parent(
     """
     parent = parent.resolve()
     named = parse_snapshot_path(parent)
-    if named is None or not (job := read_label(parent).job):
+    directory = child.resolve().parent
+    if named is None or directory == parent.parent or not (job := read_label(parent).job):
         return
     owners = [config for config in configs if named.image in disks_by_file(config)]
     owners = owners or [config for _, config in configs_using(named.image)]
-    directories = {parent.parent, *Dependents(owners).searched_directories()}
-    if child.resolve().parent in map(Path.resolve, directories):
+    # Any of them may run the job, while the others may be outdated copies, or another user's.
+    searched = [Dependents([owner]).searched_directories() for owner in owners]
+    if searched and all(directory in map(Path.resolve, paths) for paths in searched):
         return
     # The other disks keep the snapshot too, because they can only be restored together.
     images = {named.image}.union(*(filter(None, disks_by_file(owner)) for owner in owners))

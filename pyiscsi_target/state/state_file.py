@@ -55,6 +55,9 @@ def read_copy(path: Path) -> Copy:
 
     A plain StateError means that the file may be intact but cannot be read now.
     """
+    # Another user's config may lead to a pipe or a device, and reading those may never end.
+    if os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path)):
+        raise StateError(f"{path}: is not a regular file")
     try:
         raw = read_file(path)
     except FileNotFoundError:

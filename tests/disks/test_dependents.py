@@ -110,7 +110,7 @@ def hung(monkeypatch, directory):
 
         monkeypatch.setattr(dependents, "parent_of", read)
         monkeypatch.setattr(dependents, "STALL_S", 0)
-        monkeypatch.setattr(dependents, "OPENING_STALL_S", 0)
+        monkeypatch.setattr(dependents, "SHORT_STALL_S", 0)
         yield reads
 
 
@@ -150,6 +150,28 @@ async def test_child_that_was_never_served_keeps_its_parent_after_it_is_detached
         await site.succeeds("disk", "delete-snapshot", "one", "data", "--dry-run")
 
 
+async def test_only_deleting_a_detached_image_waits_long_for_a_drive(site, monkeypatch):
+    await site.add_child_of_snapshot(is_detached=True)
+    limits_s, run = set(), dependents._run_unless_stalled
+
+    def record_limit(calls, progress_s, stall_s):
+        limits_s.add(stall_s)
+        run(calls, progress_s, stall_s)
+
+    await site.succeeds("disk", "attach", site.directory / "x.vhd", "--create", "--size", MIB)
+    async with site.serving():
+        await site.succeeds("disk", "detach", "x")
+    monkeypatch.setattr(dependents, "_run_unless_stalled", record_limit)
+    await site.succeeds("disk", "list")
+    assert limits_s == {dependents.SHORT_STALL_S}
+    limits_s.clear()
+    marker = site.directory / "state" / "x.restoring"
+    marker.touch()
+    await site.succeeds("disk", "delete-image", "x", "--confirm", "x")
+    assert limits_s == {dependents.STALL_S}
+    assert not marker.exists()
+
+
 async def test_deletion_waits_for_a_drive_that_an_opening_has_given_up_on(site, monkeypatch):
     await site.succeeds("disk", "snapshot", "one", "data")
     create_child(site.child, site.snapshot, parent_folders=None)
@@ -162,7 +184,7 @@ async def test_deletion_waits_for_a_drive_that_an_opening_has_given_up_on(site, 
         return parent_of(image, *arguments, **options)
 
     monkeypatch.setattr(dependents, "parent_of", read)
-    monkeypatch.setattr(dependents, "OPENING_STALL_S", 0)
+    monkeypatch.setattr(dependents, "SHORT_STALL_S", 0)
     monkeypatch.setattr(dependents, "STALL_S", 600)
     try:
         opening = dependents.Dependents([config], trusts_records=True)

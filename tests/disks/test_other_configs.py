@@ -1,14 +1,19 @@
 """Guards find a lab's config from anywhere above an image, and from the default config."""
 
+import os
 import shlex
+import threading
 
 import pytest
 
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks import dependents
 from pyiscsi_target.disks.config_detection import CONFIG_VARIABLE
+from pyiscsi_target.disks.identity.document import DOCUMENT
 from pyiscsi_target.storage.images.snapshot_marks import read_label, replace_label
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.system.hung_threads import hanging_threads
 
 
 async def new_lab(directory, images):
@@ -111,6 +116,36 @@ async def test_detached_image_that_a_config_above_it_uses_is_not_deleted(tmp_pat
     assert "drive/config.toml uses it" in await fails(*delete, status=1)
 
 
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="needs named pipes")
+async def test_pipe_in_the_state_of_an_unrelated_config_is_not_read(tmp_path, monkeypatch):
+    file = await new_lab(tmp_path / "lab", tmp_path / "lab" / "disks")
+    state = config_of(tmp_path, disks={"x": {"path": "x.vhd"}}).server.state_dir
+    state.mkdir(exist_ok=True)
+    os.mkfifo(state / f"{DOCUMENT}.json")
+    monkeypatch.setattr(dependents, "_stalled", {})
+    await succeeds("disk", "delete-snapshot", "monday", "data", "--config", file)
+    assert not dependents._stalled
+
+
+async def test_hung_state_of_an_unrelated_config_is_skipped(tmp_path, monkeypatch):
+    file = await new_lab(tmp_path / "lab", tmp_path / "lab" / "disks")
+    unrelated = config_of(tmp_path, disks={"x": {"path": "x.vhd"}}).source.file
+    records_of, hung = dependents.records_of, []
+    with hanging_threads(dependents) as hang:
+
+        def read(config):
+            if config.source.file == unrelated:
+                assert threading.current_thread().name == "children"
+                hung.append(config)
+                hang()
+            return records_of(config)
+
+        monkeypatch.setattr(dependents, "records_of", read)
+        monkeypatch.setattr(dependents, "STALL_S", 0)
+        await succeeds("disk", "delete-snapshot", "monday", "data", "--config", file)
+    assert len(hung) == 1
+
+
 # Children of scheduled snapshots
 
 
@@ -150,3 +185,12 @@ async def test_child_that_the_job_can_find_exempts_nothing(scheduled, images, tm
     await succeeds(*attach, tmp_path / "usb" / "child.vhd", "--config", file)
     await succeeds("disk", "create", tmp_path / "usb" / "second.vhd", "--parent", parent)
     assert exemptions(scheduled) == [("hourly", "")] * 2
+
+
+async def test_unrelated_config_cannot_vouch_for_a_child(scheduled, images, tmp_path):
+    child = tmp_path / "usb" / "child.vhd"
+    child.parent.mkdir()
+    disks = {"data": {"path": str(images / "data.vhd")}, "child": {"path": str(child)}}
+    config_of(tmp_path, disks=disks)
+    await succeeds("disk", "create", child, "--parent", scheduled[0])
+    assert exemptions(scheduled) == [("", "hourly")] * 2

@@ -9,6 +9,7 @@ from pydantic import Field
 from ....config.model import Config
 from ....config.values import format_size
 from ....disks.identity.known_images import former_images, records_of
+from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Predicate, Subject
 from ....storage.file.allocation import space_used
 from ....storage.file.file_mark import file_mark
@@ -87,6 +88,7 @@ class DeleteImage(Action):
                 sync_directory(path.parent)
             except OSError as error:
                 raise ControlError(f"{path}: {reason(error)}") from error
+            delete_marker(edit.config.server.state_dir, self.name)  # it would keep a backup
             # Once the lab has moved, the deleted image would appear to be on an unplugged drive.
             with suppress(ExpectedError):  # the parents then stay protected, which is safe
                 former = former_images(edit.config, records_of(edit.config))
@@ -113,7 +115,7 @@ class DeleteImage(Action):
         """
         if self.name in config.disks:
             raise UsageError(f'disk "{self.name}" is in the config; detach it first')
-        images = DetachedImages(config, file)
+        images = DetachedImages(config, file, for_deletion=True)
         if (image := images.by_name.get(self.name)) is None:
             raise UsageError(
                 f'no detached image belongs to a disk "{self.name}"; the detached disks are:'

@@ -48,7 +48,7 @@ class DetachedImages:
     All methods block.
     """
 
-    def __init__(self, config: Config, file: Path) -> None:
+    def __init__(self, config: Config, file: Path, *, for_deletion: bool = False) -> None:
         """Find the detached images of the config `file`. Raises ExpectedError."""
         self._file = file
         self._neighbors = Neighbors()
@@ -65,7 +65,7 @@ class DetachedImages:
             if image.name not in names and orphans.identity(image.path) not in used_ids
         }
         versions = configs[:1] if configs[1] is config else configs
-        self._dependents = Dependents(versions, _backup_with)
+        self._dependents = Dependents(versions, _backup_with, waits_briefly=not for_deletion)
 
     def report(self) -> list[DetachedImageInfo]:
         """Describe the images, sorted by name."""
