@@ -16,7 +16,6 @@ import os
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -178,23 +177,22 @@ async def warn_of_copy(store: StateStore, config: Config) -> None:
     The check runs in a thread, because reading the original directory may hang.
     """
 
-    def check() -> str | None:
+    def check() -> None:
         machine = this_machine()
         try:
-            return why_copied(store, config.disks, machine, moves=config.server.moves)
+            why = why_copied(store, config.disks, machine, moves=config.server.moves)
         except DamagedState as error:
             log_event(_log, logging.WARNING, "state_file_damaged", document=DOCUMENT, why=error)
             store.save(DOCUMENT, _current_place(store, machine))
-            return None
+            return
+        if why is not None:
+            remedy = remedy_for_copy(config)
+            log_event(_log, logging.WARNING, "identities_copied", reason=why, hint=remedy)
 
     try:
-        why = await run_in_thread(check)
+        await run_in_thread(check)
     except StateError as error:  # the disks are served anyway
         log_event(_log, logging.WARNING, "place_not_stored", reason=error)
-        return
-    if why is not None:
-        remedy = await run_in_thread(partial(remedy_for_copy, config))
-        log_event(_log, logging.WARNING, "identities_copied", reason=why, hint=remedy)
 
 
 def _is_other_machine(before: list[str], now: list[str]) -> bool:

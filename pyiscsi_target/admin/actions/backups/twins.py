@@ -81,7 +81,17 @@ def require_no_twin(context: ActionContext, owners: dict[Backup, Owner]) -> None
         return
     if not context.dry_run:
         _mark(context, [backup for backup in owners if backup not in twins])
-    raise _refusal(context, twins[0])
+    destination, manifest = twins[0].path.parent, twins[0].manifest
+    assert manifest is not None
+    arguments = {"folder": str(destination)}
+    file = str(context.file.absolute())
+    forget = Remedy("Forget destination", "forget-destination", arguments, file)
+    raise StorageError(
+        StorageFault.INVALID,
+        f"{destination}: a copy of this server on {manifest.host} also backs up there, so use"
+        " another directory; or if that copy no longer runs, or this server was reverted to a"
+        f" checkpoint, run: {forget}",
+    ).with_remedy(forget)
 
 
 def expected_refusal(context: ActionContext, config: Config, folder: Path) -> StorageError | None:
@@ -91,24 +101,10 @@ def expected_refusal(context: ActionContext, config: Config, folder: Path) -> St
         earlier = backups_in(folder)
     try:
         require_same_server(config, context.file, earlier, current_seeds(config).values())
+        require_no_twin(context.silent_dry_run(), owners_of(config, earlier))
     except StorageError as refusal:
         return refusal
-    twins = backups_of(Owner.TWIN, disputed_backups(config, folder))
-    return _refusal(context, twins[0]) if twins else None
-
-
-def _refusal(context: ActionContext, twin: Backup) -> StorageError:
-    destination, manifest = twin.path.parent, twin.manifest
-    assert manifest is not None
-    arguments = {"folder": str(destination)}
-    file = str(context.file.absolute())
-    forget = Remedy("Forget destination", "forget-destination", arguments, file)
-    return StorageError(
-        StorageFault.INVALID,
-        f"{destination}: a copy of this server on {manifest.host} also backs up there, so use"
-        " another directory; or if that copy no longer runs, or this server was reverted to a"
-        f" checkpoint, run: {forget}",
-    ).with_remedy(forget)
+    return None
 
 
 def _mark(context: ActionContext, backups: Sequence[Backup]) -> None:
