@@ -91,6 +91,16 @@ async def test_host_is_stale_on_the_replacement_that_takes_its_lun_until_it_rebo
         assert await write(await lab.connect(isid=LINUX))
 
 
+async def test_lun_is_not_avoided_for_a_host_that_has_had_this_very_disk_there(lab):
+    async with lab.serving():
+        await lab.leave(await lab.connect())
+        await lab.run("disk unmap logs")
+        await lab.run("disk add scratch 1MiB --lun 1")
+        await lab.run("disk detach scratch")
+        assert (await lab.run("disk map logs"))["lun"] == 1
+        assert await write(await lab.connect(), lun=1)
+
+
 async def test_avoided_lun_is_used_if_no_other_is_free(lab, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.admin.actions.disks.luns._AUTOMATIC_LUNS", range(2))
     async with lab.serving():
