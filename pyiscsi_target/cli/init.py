@@ -9,13 +9,7 @@ import click
 
 from ..admin.actions.disks.deleted_images import renew_deleted
 from ..admin.actions.disks.previous_settings import new_disks
-from ..config.editing.create import (
-    NewDisk,
-    create_config,
-    create_empty_config,
-    require_unused,
-    state_dir_for,
-)
+from ..config.editing.create import NewDisk, create_config, create_empty_config, require_unused
 from ..config.load import load_config
 from ..util import shell
 from ..util.errors import ExpectedError
@@ -169,5 +163,4 @@ def _disk(text: str) -> tuple[Path, int | None]:
 
 def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str, NewDisk]:
     """Return the config entries of the disks, by name."""
-    state_dir = state_dir_for(config).absolute()
-    return new_disks(disks, config, "--disk PATH=SIZE", inform, state_dir=state_dir, taken={})
+    return new_disks(disks, config, "--disk PATH=SIZE", inform)

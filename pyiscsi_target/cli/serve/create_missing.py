@@ -33,14 +33,16 @@ _log = logging.getLogger(__name__)
 def replace_deleted_images(file: Path, size_bytes: int) -> None:
     """Turn the disks whose images were deleted from the config's directory into new, empty ones.
 
-    An image in another directory may be on a drive that is not mounted. Raises ExpectedError.
+    An image in another directory may be on a drive that is not mounted. A disk whose identifiers
+    are in the config would still appear to be the old disk. Raises ExpectedError.
     """
     config = load_config(file)
     known = KnownDisks(config.server.state_dir)
     for name, disk in config.disks.items():
         is_local = Path(disk.path).parent.resolve() == file.parent.resolve()
         is_plain = disk.is_in_target_snapshots and disk.differencing_of is None
-        if is_local and is_plain and was_deleted(name, disk.path, known):
+        keeps_wwn = any((disk.serial, disk.naa, disk.eui64, disk.t10_id))
+        if is_local and is_plain and not keeps_wwn and was_deleted(name, disk.path, known):
             reject_original(file)
             with edit_config(file) as edit:
                 edit.document["disks"][name]["size"] = exact_size(size_bytes)

@@ -28,13 +28,8 @@ from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
 from ...admin.control.names import DEFAULT_AUTHORITY
 from ...config.editing.access_edits import entries_of
-from ...config.editing.create import (
-    create_appliance_config,
-    create_config,
-    create_empty_config,
-    state_dir_for,
-)
-from ...config.editing.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
+from ...config.editing.create import create_appliance_config, create_config, create_empty_config
+from ...config.editing.edit import ConfigEdit, add_lun, edit_config, set_portals, set_web
 from ...config.load import ConfigError, config_error, load_config
 from ...config.model import Config, InitiatorRule
 from ...config.values import User, parse_endpoint
@@ -43,7 +38,7 @@ from ...iscsi.constants import ISCSI_PORT
 from ...linux.socket_owner import in_user_namespace
 from ...server.local_addresses import in_container
 from ...state.store import is_in_use
-from ...storage.schemes import image_path
+from ...storage.schemes import image_path, is_volatile
 from ...util import shell
 from ...util.os_errors import reason
 from ..common.backup_guard import reject_original
@@ -174,8 +169,7 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
             " --allow 192.168.1.0/24"
         )
     sized = [(image, options.size_bytes) for image in images]
-    state_dir = state_dir_for(path.absolute())
-    disks = new_disks(sized, path, "--size", inform, state_dir=state_dir, taken={})
+    disks = new_disks(sized, path, "--size", inform)
     create_config(
         path,
         _target_name(path.stem),
@@ -242,32 +236,18 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
             path, ("targets",), f"must have exactly one target; to add the image, run: {command}"
         )
     sized = [(image, options.size_bytes) for image in new]
-    state_dir = config.server.state_dir
-    disks = new_disks(sized, path, "--size", inform, state_dir=state_dir, taken=config.disks)
+    disks = new_disks(sized, path, "--size", inform, config)
     if disks or options.portals or options.web is not None:
         with edit_config(path) as edit:
             _set_addresses(edit, options)
             for name, disk in disks.items():
                 (target,) = config.targets
-                lun = free_lun(config, path, target, name, None, inform, is_new=False)
-                config = _with_lun(config, target, lun, name)
-                add_disk(
-                    edit.document,
-                    name,
-                    disk.path,
-                    disk.block_size,
-                    size_bytes=disk.size_bytes,
-                    other_keys=disk.other_keys,
-                )
+                so_far = edit.draft()[1]
+                is_new = disk.size_bytes is not None and not is_volatile(disk.path)
+                lun = free_lun(so_far, path, target, name, None, inform, is_new=is_new)
+                disk.add_to(edit.document, name)
                 add_lun(edit.document, target, lun, name)
             renew_deleted(edit.write(), disks, inform)
-
-
-def _with_lun(config: Config, target: str, lun: int, disk: str) -> Config:
-    """Return a copy of a config that has only one target, with `disk` mapped as `lun`."""
-    settings = config.targets[target]
-    extended = settings.model_copy(update={"luns": {**settings.luns, lun: disk}})
-    return config.model_copy(update={"targets": {target: extended}})
 
 
 def _attach_command(path: Path, images: Sequence[Path]) -> str:

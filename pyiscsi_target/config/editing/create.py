@@ -71,6 +71,10 @@ class NewDisk:
     block_size: int = 512
     other_keys: Mapping[str, object] = field(default_factory=dict)
 
+    def add_to(self, document: TOMLDocument, name: str) -> None:
+        keys = self.other_keys
+        add_disk(document, name, self.path, self.block_size, None, self.size_bytes, other_keys=keys)
+
 
 def create_config(
     path: Path,
@@ -94,14 +98,7 @@ def create_config(
     secret_files = [secret_file(path, f"{path.stem}.{use}-secret") for use in ("chap", "mutual")]
     document = _server_table(path, portals, web, moves)
     for name, disk in disks.items():
-        add_disk(
-            document,
-            name,
-            disk.path,
-            disk.block_size,
-            size_bytes=disk.size_bytes,
-            other_keys=disk.other_keys,
-        )
+        disk.add_to(document, name)
     text = _TARGET.format(
         name=toml(target),
         luns=", ".join(f"{lun} = {toml(name)}" for lun, name in enumerate(disks)),
@@ -286,13 +283,9 @@ def numbers() -> Iterator[str]:
 
 def fresh_name(stem: str, taken: Collection[str]) -> str:
     """Return `stem` as a disk name, with a number appended if it is already `taken`."""
+    lowercase = {name.lower() for name in taken}  # backups use a disk's name as a file name
     names = (f"{stem}{suffix}" for suffix in numbers())
-    return next(name for name in names if not is_taken(name, taken))
-
-
-def is_taken(name: str, taken: Collection[str]) -> bool:
-    """Return whether a name is taken, ignoring case, because backups use it as a file name."""
-    return name.lower() in map(str.lower, taken)
+    return next(name for name in names if name.lower() not in lowercase)
 
 
 def random_secret() -> str:

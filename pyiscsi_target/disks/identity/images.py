@@ -12,7 +12,7 @@ restored or moved to another file system, all marks have changed, so only the pa
 
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from ...config.editing.edit import disk_name
@@ -88,8 +88,8 @@ class KnownDisks:
         self.state_dir = state_dir
         self._disks = load_records(StateReader(state_dir))
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._disks
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._disks)
 
     def image_of(self, name: str) -> str | None:
         """Return the path of a disk's last image, or None if an older version did not record it."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ....backup.destination import Backup
 from ....backup.originals import original_with
-from ....config.editing.create import NewDisk, is_taken, numbers
+from ....config.editing.create import NewDisk, fresh_name
 from ....config.editing.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
@@ -382,20 +382,16 @@ def unused_name(
                     f" if it is a different disk, {rename.format('NEW')}",
                 )
             return name
-    previous = None
-    for name in (f"{disk_name(image)}{suffix}" for suffix in numbers()):
-        if is_taken(name, taken):
-            continue
-        if name not in known:
-            break
-        previous = previous or name
-    if previous is not None:
-        inform(
-            logging.WARNING,
-            f'{image}: using the new name "{name}", because disk "{previous}" was'
-            f" {_previous_image(previous, known)}; if this is the same disk after a move,"
-            f" conversion or restore, {rename.format(previous)}",
-        )
+    preferred = fresh_name(disk_name(image), taken)
+    if preferred not in known:
+        return preferred
+    name = fresh_name(disk_name(image), {*taken, *known})
+    inform(
+        logging.WARNING,
+        f'{image}: using the new name "{name}", because disk "{preferred}" was'
+        f" {_previous_image(preferred, known)}; if this is the same disk after a move,"
+        f" conversion or restore, {rename.format(preferred)}",
+    )
     return name
 
 

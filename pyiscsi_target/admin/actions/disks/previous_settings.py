@@ -12,9 +12,9 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ....config.editing.create import NewDisk, fresh_name
+from ....config.editing.create import NewDisk, fresh_name, state_dir_for
 from ....config.editing.edit import disk_name, inline_text
-from ....config.model import DiskConfig
+from ....config.model import Config, DiskConfig
 from ....config.tables.fields import LoadContext, Trait, keys_with
 from ....disks.identity.detached import recorded_images
 from ....disks.identity.document import Detachment
@@ -62,14 +62,14 @@ def new_disks(
     file: Path,
     size_option: str,
     inform: Inform,
-    *,
-    state_dir: Path,
-    taken: Mapping[str, DiskConfig],
+    config: Config | None = None,
 ) -> dict[str, NewDisk]:
     """Return the entries to add to the config `file`, by name, for images and their sizes.
 
-    `taken` has the config's disks. Once the entries are saved, pass them to `renew_deleted`.
+    `config` is None for a new file. Once the entries are saved, pass them to `renew_deleted`.
     """
+    state_dir = config.server.state_dir if config else state_dir_for(file.absolute())
+    taken = config.disks if config else {}
     known = KnownDisks(state_dir)
     rename = f"rename it to {{}} in {file} while the server is stopped"
     entries: dict[str, NewDisk] = {}

@@ -129,6 +129,14 @@ async def test_read_only_disk_is_not_replaced(job):
     assert seeds_of(job.state) == {"disk": job.seed}
 
 
+async def test_disk_whose_wwn_is_in_the_config_is_not_replaced(job):
+    naa = 'naa = "naa.6001405f2a3b4c5d6e7f8091a2b3c4d5"'
+    job.file.write_text(job.file.read_text().replace("[disks.disk]", f"[disks.disk]\n{naa}"))
+    job.image.unlink()
+    assert "serve --create-missing" in str(await job.serve("disk.img", "--size", "1MiB"))
+    assert not job.image.exists()
+
+
 async def test_image_in_another_directory_is_not_replaced(job, tmp_path):
     (tmp_path / "drive").mkdir()
     words = ("disk.img", "drive/data.img", "--size", "1MiB")
@@ -151,6 +159,16 @@ async def test_serve_reuses_the_name_of_a_disk_that_has_left_the_config(job, tmp
     await succeeds("serve", *words, *PORTAL, "--web", "off")
     assert [*load_config(job.file).disks] == ["disk", "data"]
     assert seeds_of(job.state) == {"disk": job.seed, "data-old": seed}
+
+
+async def test_new_disk_does_not_inherit_the_lun_of_its_deleted_namesake(job, tmp_path):
+    await succeeds("disk", "attach", "data.img", "--size", "1MiB", "--lun", 5)
+    await job.start()
+    await succeeds("disk", "detach", "data")
+    (tmp_path / "data.img").unlink()
+    await succeeds("serve", "disk.img", "data.img", "logs.img", "--size", "1MiB")
+    (target,) = load_config(job.file).targets.values()
+    assert target.luns == {0: "disk", 1: "data", 2: "logs"}
 
 
 async def test_repeated_quick_start_gets_the_same_names_and_new_identities(guide, tmp_path):
