@@ -298,6 +298,7 @@ def good_disks(backup):
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("kind", "file_system"), [("raw", "xfs"), ("vhdx", "ext4")])
+@pytest.mark.filterwarnings("ignore:.*is multi-threaded")  # the child needs no other thread
 def test_nightly_backups_always_match_the_model(tmp_path, kind, file_system):
     """BACKUP_SEED and BACKUP_NIGHTS select other and longer histories."""
     seed, nights = int(os.getenv("BACKUP_SEED", "1")), int(os.getenv("BACKUP_NIGHTS", "50"))

@@ -182,6 +182,7 @@ def test_a_dry_run_lists_a_backup_whose_damaged_child_expires_too(lab):
 @pytest.mark.exhaustive(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["seal", "adopt", "flush", "write_now", "remove_tree"])
+@pytest.mark.filterwarnings("ignore:.*is multi-threaded")  # the child needs no other thread
 def test_a_merge_survives_a_crash(lab, monkeypatch, step):
     lab.back_up("--format", "vhdx")
     change(lab, 1)

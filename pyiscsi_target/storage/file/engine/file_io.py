@@ -362,6 +362,7 @@ class FileIo(BlockingFile):
     def close_blocking(self) -> None:
         if not (self._closed or self.stays_open):
             self._closed, self._accepts_requests = True, False
+            self._workers.end_threads()
             self._release()
 
     def _release(self) -> None:

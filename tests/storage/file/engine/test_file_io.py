@@ -136,6 +136,15 @@ async def test_inline_read_uses_rwf_nowait(make, monkeypatch):
     assert seen == [flagged_io.RWF_NOWAIT]
 
 
+async def test_blocking_close_ends_the_threads(make):
+    io = make()
+    before = set(threading.enumerate())
+    await io._workers.run(int)
+    (thread,) = set(threading.enumerate()) - before
+    io.close_blocking()
+    assert not thread.is_alive()
+
+
 async def test_short_reads_are_resumed(make, monkeypatch):
     io = make()
 
