@@ -267,17 +267,12 @@ class ServedDisks:
         return [name for name, seed in seeds.items() if seed not in served]
 
     async def adopt_identity(
-        self,
-        name: str,
-        identity: Mapping[str, str],
-        documents: Mapping[str, Document],
-        *,
-        is_of_lost_server: bool,
+        self, name: str, identity: Mapping[str, str], documents: Mapping[str, Document]
     ) -> None:
         """Free a name for a disk that is being restored, and store its state. See `adoption`."""
         taken = self._names_other_than(name)
         seed = parse_record(name, identity).seed
-        if is_of_lost_server and await self.never_served({name: seed}):
+        if await self.never_served({name: seed}):
             self.hosts.begin_recovery(seed)
         self.hosts.mark_restored(self.hosts.of_disk(seed))
         await self.hosts.save()

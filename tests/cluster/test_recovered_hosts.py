@@ -66,6 +66,20 @@ async def test_node_that_stayed_up_is_refused_until_it_starts_afresh(lab, road):
         assert await write(node)
 
 
+async def test_disk_that_the_lost_server_had_detached_is_protected_too(lab):
+    (backup,) = lab.backups.glob("2*")
+    await lab.run("disk add other 1MiB")
+    await lab.run("disk detach data")
+    lab.config = load_config(lab.file)
+    async with lab.serving():
+        await succeeds("backup", lab.file, lab.backups)
+    await recover(lab)
+    await lab.run(f"backups restore {backup} data --alone")
+    lab.config = load_config(lab.file)
+    async with lab.serving():
+        assert not await write(await lab.connect())
+
+
 @pytest.mark.parametrize("cure", ["fresh start", "clearing"])
 async def test_host_is_not_stale_again_after_a_logout_and_a_restart(lab, cure):
     await recover(lab)

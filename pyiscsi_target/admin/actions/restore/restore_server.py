@@ -247,7 +247,6 @@ def _add_disks(
     ports = None if has_state else (state_document(backup, PORTS) or {}).get("numbers")
     for disk, table in plan.saved.tables["disks"].items():
         name, seed = names[disk], backup.seeds.get(disk)
-        recovered = {"ports": ports, "is_of_lost_server": True}
         source: Json
         if (copy := plan.copies.get(disk)) is not None:
             path, time_s = new.add_disk(disk, name, table), copy.manifest.time_s
@@ -256,14 +255,14 @@ def _add_disks(
             # copy is newer than that backup.
             if reservations is None and copy.backup.path.name <= backup.path.name:
                 reservations = state_document(backup, document_name(disk))
-            new.set_state(disk, name, {**recovered, "reservations": reservations})
+            new.set_state(disk, name, {"ports": ports, "reservations": reservations})
             source = {"kind": "backup", "backup": str(copy.backup.path), "time": iso_time(time_s)}
         elif (kept := plan.kept.get(disk)) is not None:
             path, modified_s = new.add_disk(disk, name, table), kept.modified_s
             if state.name_of(seed, kept) != name or not state.describes(name, kept):
                 # Do not restore the backup's reservations, because a node that was fenced after the
                 # backup would regain its key.
-                new.set_state(disk, name, recovered)
+                new.set_state(disk, name, {"ports": ports})
             if kept.doubt:
                 new.context.inform(logging.WARNING, f"{describe_doubt(kept)} It is used anyway.")
             source = {"kind": "image", "backup": None, "time": modified_s and iso_time(modified_s)}
@@ -272,7 +271,7 @@ def _add_disks(
                 add_disk(new.edit.document, name, table["path"], 512, other_keys=table)
                 record = state.records.get(name)
                 if seed is not None and (record is None or record.seed != seed):
-                    new.set_state(disk, name, recovered)
+                    new.set_state(disk, name, {"ports": ports})
                     ports = None
             if plan.saved.config.disks[disk].cdrom:
                 text = f'DVD drive "{name}" is empty, because backups do not include discs.'
