@@ -55,8 +55,8 @@ async def run_pair(life: Simulation, first: Command, second: Command, point: int
 async def run_squeezed(life: Simulation, command: Command, leave_kib: int, previews: bool) -> None:
     """Run a command on an almost full drive, and again with ever more space until it fits."""
     disks = [life.view.disks[name]["path"] for name in command.disks if name in life.view.disks]
-    path = disks[0] if disks and command.action != "backup" else command.fields.get("folder")
-    drive = life.lab.drive_of(path or "data")
+    paths = disks if disks and command.action != "backup" else command.folders
+    drive = life.lab.drive_of(paths[0] if paths else "data")
     while leave_kib << 10 < drive.total_bytes // 3:
         life.log(f"# another program fills {drive.path.name}/ until {leave_kib} KiB are free")
         drive.fill(leave_kib << 10)
