@@ -305,9 +305,9 @@ def _finds_parent(child: Child, parent: OpenFile, *, may_move: bool) -> bool:
     path = Path(parent.name)
     try:
         # The parent may have moved to where the child still finds it, such as its own directory.
-        if may_move and not path.exists():
+        if may_move and _status(path) is None:
             path = Chain(Path(child.file.name)).to_parent(child.parent_paths).path
-        if not path.is_file():
+        if not stat.S_ISREG(path.stat().st_mode):
             return False
         with unlocked(path) as found:
             return found.size_bytes == parent.size_bytes and child.accepts_parent(found)

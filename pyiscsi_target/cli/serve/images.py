@@ -188,6 +188,8 @@ def _require_config_directory(images: Sequence[Path]) -> None:
     """Raise UsageError or ConfigError if a config cannot be saved next to the first image."""
     directory = images[0].absolute().parent
     if not directory.is_dir():
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            directory.stat()  # `is_dir` hides other errors, such as denied access
         raise click.UsageError(f"{directory}: no such directory")
     in_memory = any(image_path(str(image), Path()) is None for image in images)
     writable = os.access(directory, os.W_OK)
