@@ -229,12 +229,15 @@ class Cluster(Simulation):
     async def check(self, runs: Sequence[Run] = (), view: View | None = None) -> None:
         before, self.view = self.view, view or await self.lab.view()
         runs = [run for run in runs if run.may_have_acted]
+        half_restored = [disk.path for disk in self.site.disks.values() if disk.is_half_restored]
         for run in runs:
             await self._apply(run, before)
         if runs and self._pending():  # an interrupted command has only edited the config
             await self.finish(await super().start(Command("reload")))
             self.view = await self.lab.view()
         self.site.follow_paths(self.view)
+        for path in half_restored:  # its content is unknown, even if the disk now has a new image
+            self.site.files.pop(path, None)
         self.online = await self.read_served()
         for name, disk in self.site.disks.items():
             await self._check_disk(name, disk)

@@ -137,7 +137,8 @@ async def disturb(life: Cluster, command: Command, disturbance: str) -> None:
             life.trials[_CUT_TRIALS[command.action]] += 1
     await _strike(life, run, disturbance)
     await life.check([run])
-    if not run.process.is_disturbed:
+    # Advice may rely on the server that has given it.
+    if not run.process.is_disturbed and disturbance not in (KILL_SERVER, CUT_POWER):
         await life.heed(run)
 
 
