@@ -27,8 +27,10 @@ NOT_SHOWN = {"cli", "description", "log_event", "FromStdin", "Flags"}
 PERMITTED = {
     # The alert has a button.
     "admin/actions/backups/backup_removal.py": {"backups restore-identity"},
-    # The web UI may not adopt a device or a Ceph image.
-    "admin/actions/restore/recovery_messages.py": {"backups restore-server"},
+    # The web UI may not adopt a device or a Ceph image. The others are only for the CLI.
+    "admin/actions/restore/recovery_messages.py": {
+        *("backups restore-server", "backups restore", "disk map", "target add")
+    },
     "admin/actions/restore/restore_server.py": {"notification add"},  # only for the CLI
     "admin/actions/disks/reservations.py": {"reservations"},  # only for the CLI
     "admin/actions/snapshots/take.py": {"disk delete-snapshot"},  # for whoever tidies up files
@@ -45,6 +47,7 @@ PERMITTED = {
     "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
     "disks/disk.py": {"disk rescue"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
+    "disks/kept_parents.py": {"disk change-snapshot"},  # for later, when the child is gone
     "server/connections.py": {"portal enable"},  # for the log
     "server/reload/plan.py": {"disk resize"},  # the web UI may not shrink disks
     "server/unfencing.py": {"reservations"},  # a button would unfence a host

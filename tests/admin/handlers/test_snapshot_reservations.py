@@ -303,7 +303,8 @@ async def test_reservations_need_a_config_and_a_state_directory(tmp_path):
     shutil.rmtree(load_config(cluster.config).server.state_dir)
     assert "start the server" in (await result_of(cluster.config, *RESET))["errors"][0]
     cluster.config.unlink()
-    assert "specify the config" in await fails(*RESET[:3], image, RESET[-1], status=2)
+    assert "--config" in await fails(*RESET[:3], image, RESET[-1], status=2)
+    assert "specify the config" in await fails(*RESET[:3], image, RESET[-1], "--alone", status=2)
     assert image.read_bytes() == before
 
 

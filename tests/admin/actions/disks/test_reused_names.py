@@ -77,7 +77,7 @@ async def test_new_disk_takes_the_name_and_the_detached_one_keeps_its_identity(
         )
         assert lab.stored("quorum") == lab.former
         await lab.disk(*words)
-        assert 0 not in lab.luns()  # a remembered node knows LUN 0
+        assert 0 in lab.luns()  # although a remembered node has had another disk there
         assert 'Attached disk "quorum-old"' in await lab.disk("attach", old_image)
         if not is_running:
             await lab.serve_once()
