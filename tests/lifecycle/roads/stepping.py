@@ -135,10 +135,11 @@ async def disturb(life: Cluster, command: Command, disturbance: str) -> None:
         dies = disturbance in (KILL_SERVER, CUT_POWER) or (server is None and disturbance != CTRL_C)
         if dies and _is_halfway(life, command, before):
             life.trials[_CUT_TRIALS[command.action]] += 1
+    # The advice to rescue a lost file relies on the server that has it open.
+    prevents_rescue = bool(life.site.lost) and disturbance in (KILL_SERVER, CUT_POWER)
     await _strike(life, run, disturbance)
     await life.check([run])
-    # Advice may rely on the server that has given it.
-    if not run.process.is_disturbed and disturbance not in (KILL_SERVER, CUT_POWER):
+    if not (run.process.is_disturbed or prevents_rescue):
         await life.heed(run)
 
 
