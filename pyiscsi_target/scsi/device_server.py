@@ -134,7 +134,7 @@ def _schedule(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
     if (
         faults
         or lu.tasks.is_blocked(task)
-        or not write_back.admits(dirty_bytes)
+        or not write_back.allows(dirty_bytes)
         or (row.accesses_blocks and not lu.rate_limits.try_acquire(task, data_length(lu, task)))
     ):
         lu.tasks.queue(task)

@@ -177,7 +177,7 @@ class FastPath:
                     durable = True
                 write_back = lu.tasks.write_back
                 may_wait = length >= LARGE_WRITE_BYTES or not write_back.has_room
-                if may_wait and not (durable or write_back.admits(length)):
+                if may_wait and not (durable or write_back.allows(length)):
                     return None  # the slow path queues the write
                 # A volatile store, such as a disk in memory, has nothing to sync.
                 must_wait = durable and not store.capabilities.volatile

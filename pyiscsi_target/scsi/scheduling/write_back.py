@@ -75,7 +75,7 @@ class WriteBack:
             self._requested = flush
             self._update()
 
-    def admits(self, length_bytes: int) -> bool:
+    def allows(self, length_bytes: int) -> bool:
         """Return whether a task that may write this much finds room, and a turn if it needs one."""
         if self.is_exempt(length_bytes):
             return True
@@ -84,7 +84,7 @@ class WriteBack:
 
     def try_acquire(self, task: Task, length_bytes: int) -> bool:
         """Reserve room if that requires no waiting. Return whether the task may write."""
-        if not (self.admits(length_bytes) and self._try_reserve(task, length_bytes)):
+        if not (self.allows(length_bytes) and self._try_reserve(task, length_bytes)):
             return False
         return self.reserved.get(task, 0) < LARGE_WRITE_BYTES or self._turns.try_acquire(task)
 
