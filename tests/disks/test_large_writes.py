@@ -86,9 +86,9 @@ def booked(monkeypatch):
     """The turns that have ended. On the thread route, each has `TURN_BYTES` too."""
     turns, book_turn = [], commits.Commits.book_turn
 
-    def record(self, began_s):
+    def record(self, began_s, **options):
         turns.append(began_s)
-        return book_turn(self, began_s)
+        return book_turn(self, began_s, **options)
 
     monkeypatch.setattr(commits.Commits, "flushed_turn_bytes", lambda *_: TURN_BYTES)
     monkeypatch.setattr(commits.Commits, "book_turn", record)

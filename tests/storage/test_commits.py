@@ -19,6 +19,9 @@ class Database:
             self.now_s = started_s + latency_s
             self.commits.record(started_s)
 
+    def book_turn(self, began_s, *, is_flush=False):
+        return self.commits.book_turn(began_s, is_flush=is_flush)
+
     @property
     def is_busy(self):
         return self.commits.are_frequent()
@@ -95,16 +98,34 @@ def test_single_commit_that_waits_starts_no_turns(database):
     assert not database.is_busy
 
 
-def test_delay_of_a_waiting_commit_counts_once_for_the_turn_that_caused_it(database):
+def test_delay_of_a_waiting_commit_counts_once_for_the_flush_that_caused_it(database):
     database.commit(10, latency_s=0.0001)
     began_s = database.now_s
     database.commits.set_waiting(True)
     database.now_s += 0.01
-    assert database.commits.book_turn(began_s) == pytest.approx(0.01, abs=0.001)
+    assert database.book_turn(began_s, is_flush=True) == pytest.approx(0.01, abs=0.001)
     database.commits.set_waiting(False)
     database.commits.record(began_s)
     database.now_s += 0.1
-    assert database.commits.book_turn(database.now_s - 0.01) == 0
+    assert database.book_turn(database.now_s - 0.01, is_flush=True) == 0
+
+
+def test_delay_of_a_waiting_commit_does_not_count_for_a_direct_turn_until_it_ends(database):
+    database.commit(10, latency_s=0.0001)
+    began_s = database.now_s
+    database.commits.set_waiting(True)
+    database.now_s += 0.01
+    assert database.book_turn(began_s) == 0
+
+
+@pytest.mark.parametrize(("delay_s", "pause_s"), [(0.003, 0.0), (0.004, 0.01), (0.012, 0.014)])
+def test_flush_that_has_delayed_the_commits_gives_them_at_least_its_own_time(
+    database, delay_s, pause_s
+):
+    database.commit(10, latency_s=0.0001)
+    database.commit(1, latency_s=delay_s)
+    wait_s = database.book_turn(database.now_s - 0.01, is_flush=True)
+    assert wait_s == pytest.approx(pause_s, abs=0.001)
 
 
 @pytest.mark.parametrize(
@@ -117,14 +138,14 @@ def test_pause_gives_the_commits_the_time_that_they_lost(database, turn_s, delay
     database.now_s += delay_s
     for _ in range(8):  # their delay counts once
         database.commits.record(started_s)
-    assert database.commits.book_turn(database.now_s - turn_s) == pytest.approx(pause_s, abs=0.001)
+    assert database.book_turn(database.now_s - turn_s) == pytest.approx(pause_s, abs=0.001)
     database.now_s += 1
-    assert database.commits.book_turn(database.now_s - turn_s) == 0
+    assert database.book_turn(database.now_s - turn_s) == 0
 
 
 def test_turns_that_overlap_book_their_time_once(database):
     database.now_s = 0.2
-    assert [database.commits.book_turn(0.0) for _ in range(8)] == [0] * 8
+    assert [database.book_turn(0.0) for _ in range(8)] == [0] * 8
 
 
 def test_files_book_one_after_another(database):
@@ -133,7 +154,7 @@ def test_files_book_one_after_another(database):
     for _ in range(3):
         began_s = database.now_s
         database.commit(1, latency_s=0.01)
-        waits_s.append(database.commits.book_turn(began_s))
+        waits_s.append(database.book_turn(began_s))
     assert waits_s == pytest.approx([0.01, 0.02, 0.03], abs=0.001)
 
 
@@ -143,7 +164,7 @@ def test_direct_turn_waits_for_a_late_one_and_is_then_the_next(database):
     assert drive.begin_direct_turn(-inf) == 0
     assert drive.begin_direct_turn(-inf) == pytest.approx(0.008)
     database.commit(1, latency_s=0.006)
-    first_wait_s = drive.book_turn(began_s)
+    first_wait_s = database.book_turn(began_s)
     database.now_s += 0.002
     second_wait_s = drive.begin_direct_turn(-inf)
     assert 0 < second_wait_s < first_wait_s - 0.006
@@ -171,7 +192,7 @@ def test_turns_that_end_together_are_spread_out(database):
     database.commit(10, latency_s=0.008)
     began_s = database.now_s
     database.commit(1, latency_s=0.6)
-    waits_s = [database.commits.book_turn(began_s) for _ in range(4)]
+    waits_s = [database.book_turn(began_s, is_flush=True) for _ in range(4)]
     assert waits_s == pytest.approx([0.1, 0.2, 0.3, 0.4])
 
 
@@ -179,7 +200,7 @@ def test_turns_that_delay_no_commit_use_up_what_was_booked(database):
     database.commit(10, latency_s=0.008)
     began_s = database.now_s
     database.commit(1, latency_s=0.6)
-    assert database.commits.book_turn(began_s) == pytest.approx(0.1)
+    assert database.book_turn(began_s) == pytest.approx(0.1)
     began_s = database.now_s
     database.commit(10, latency_s=0.008)
-    assert database.commits.book_turn(began_s) == pytest.approx(0.02)
+    assert database.book_turn(began_s) == pytest.approx(0.02)
