@@ -27,7 +27,6 @@ MIN_DIRECT_BYTES, MAX_DIRECT_BYTES = 512 << 10, 8 << 20  # smaller turns cost to
 # A flush costs as much as a commit or two, so turns that need one are larger.
 FLUSHED_BYTES_PER_S, MIN_FLUSHED_BYTES = 640 << 20, 4 << 20
 IDLE_BYTES_PER_S = 64 << 20  # how fast such turns grow once the commits have stopped
-JITTER_SHARE = 1 / 3  # commits can lose this share of a turn's time without being delayed by it
 LONGEST_PAUSE_S = 0.1
 COMMITS_PER_CYCLE = 8  # a direct turn and its pause are expected to take as long as these
 TIE_BREAK_S = 0.001  # within this time, waiting files wake in the order of their last turns
@@ -108,11 +107,10 @@ class Commits:
         """End a file's turn, book its next one after the others, and return the time until then."""
         now_s = monotonic()
         turn_s = now_s - max(began_s, self._turn_ended_s)  # overlapping turns count once
+        # A commit that waits for a flush ends just after it, too late to count for this pause.
+        # Direct turns are so short that counting such a commit early would only slow the copy down.
         if is_flush and self._is_waiting():
             self.count_delay(self._waiting_since_s, now_s)
-        if is_flush and self._delay_s > JITTER_SHARE * turn_s:
-            # Commits also wait while the next batch is received, and that wait is not measured.
-            self._delay_s = max(self._delay_s, turn_s)
         # A drive with a cache spends its time in the next flush, which only commits show. The pause
         # is limited, because other work may have delayed them too.
         pause_s = min(max(2 * self._delay_s - turn_s, 0.0), 2 * turn_s)

@@ -118,16 +118,6 @@ def test_delay_of_a_waiting_commit_does_not_count_for_a_direct_turn_until_it_end
     assert database.book_turn(began_s) == 0
 
 
-@pytest.mark.parametrize(("delay_s", "pause_s"), [(0.003, 0.0), (0.004, 0.01), (0.012, 0.014)])
-def test_flush_that_has_delayed_the_commits_gives_them_at_least_its_own_time(
-    database, delay_s, pause_s
-):
-    database.commit(10, latency_s=0.0001)
-    database.commit(1, latency_s=delay_s)
-    wait_s = database.book_turn(database.now_s - 0.01, is_flush=True)
-    assert wait_s == pytest.approx(pause_s, abs=0.001)
-
-
 @pytest.mark.parametrize(
     ("turn_s", "delay_s", "pause_s"),
     [(0.01, 0.005, 0.0), (0.01, 0.012, 0.014), (0.01, 0.4, 0.02), (0.2, 0.4, 0.1)],

@@ -47,10 +47,7 @@ async def test_copies_get_equal_shares_and_leave_half_of_the_drive_to_the_commit
     drive = await busy_drive()
     disks = [Disk(drive).load() for _ in range(count)]
     await asyncio.sleep(2)
-    duration_s = 2 + count  # long enough that one more turn hardly changes a share
-    shares, commits = await asyncio.gather(
-        mib_per_s(disks, duration_s), drive.commits_per_s(duration_s)
-    )
+    shares, commits = await asyncio.gather(mib_per_s(disks, 5), drive.commits_per_s(5))
     assert min(shares) > 0.8 * max(shares)
     assert sum(shares) > 0.4 * FULL_MIB_PER_S
     assert commits > 0.45 * FULL_COMMITS_PER_S
