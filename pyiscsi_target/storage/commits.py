@@ -107,8 +107,7 @@ class Commits:
         """End a file's turn, book its next one after the others, and return the time until then."""
         now_s = monotonic()
         turn_s = now_s - max(began_s, self._turn_ended_s)  # overlapping turns count once
-        # A commit that waits for a flush ends just after it, too late to count for this pause.
-        # Direct turns are so short that counting such a commit early would only slow the copy down.
+        # Count a waiting commit's delay now. After a direct turn, that would only slow the copy.
         if is_flush and self._is_waiting():
             self.count_delay(self._waiting_since_s, now_s)
         # A drive with a cache spends its time in the next flush, which only commits show. The pause

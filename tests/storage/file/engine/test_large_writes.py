@@ -141,14 +141,10 @@ async def test_next_turn_waits_for_the_time_that_the_file_has_booked(file, turns
         kinds.append(is_flush)
         return 123.0
 
-    def call_later(*call):
-        timers.append(call)
-        return call
-
     monkeypatch.setattr(commits.Commits, "begin_direct_turn", lambda _, previous_s: 0.0)
     monkeypatch.setattr(commits.Commits, "book_turn", book_turn)
     with monkeypatch.context() as patched:
-        patched.setattr(asyncio.get_running_loop(), "call_later", call_later)
+        patched.setattr(asyncio.get_running_loop(), "call_later", lambda *call: timers.append(call))
         await start(file, 0, LARGE)
     (end_pause,) = (callback for delay_s, callback, *_ in timers if delay_s == 123.0)
     assert kinds == [False]
