@@ -91,7 +91,9 @@ def negotiation(offers=None, *, discovery=False, side=Sender.TARGET):
 def answer(name, text, ours=None, phase=OPERATIONAL):
     """Return the target's answer to one offer, None if there is none."""
     offers = {} if ours is None else {name: ours}
-    answers = negotiation(offers).answer([(name, text)], phase)
+    running = negotiation(offers)
+    running.parameters.max_burst_length = SEGMENT_MAX  # it would limit FirstBurstLength
+    answers = running.answer([(name, text)], phase)
     assert len(answers) <= 1
     return answers[0][1] if answers else None
 
@@ -313,10 +315,30 @@ class TestFinish:
         running.finish()
         assert running.parameters == Parameters()
 
-    def test_first_burst_cannot_exceed_max_burst(self):
+    @pytest.mark.parametrize(
+        "requests",
+        [
+            [[("MaxBurstLength", "4096"), ("FirstBurstLength", "4097")]],
+            [[("FirstBurstLength", "4097"), ("MaxBurstLength", "4096")]],
+            [[("MaxBurstLength", "4096")], [("FirstBurstLength", "4097")]],
+        ],
+    )
+    def test_first_burst_is_lowered_to_max_burst(self, requests):
         running = negotiation()
-        offers = [("MaxBurstLength", "4096"), ("FirstBurstLength", "4097")]
-        running.answer(offers, OPERATIONAL)
+        answers = [pair for offers in requests for pair in running.answer(offers, OPERATIONAL)]
+        running.finish()
+        assert sorted(answers) == [("FirstBurstLength", "4096"), ("MaxBurstLength", "4096")]
+        assert running.parameters.first_burst_length == 4096
+
+    def test_first_burst_is_lowered_to_the_default_max_burst(self):
+        running = negotiation({"FirstBurstLength": 1 << 20})
+        answers = running.answer([("FirstBurstLength", "1048576")], OPERATIONAL)
+        assert answers == [("FirstBurstLength", "262144")]
+
+    def test_max_burst_below_a_first_burst_that_was_already_answered_is_an_error(self):
+        running = negotiation()
+        running.answer([("FirstBurstLength", "4097")], OPERATIONAL)
+        running.answer([("MaxBurstLength", "4096")], OPERATIONAL)
         with pytest.raises(ProtocolError, match="above MaxBurstLength"):
             running.finish()
 

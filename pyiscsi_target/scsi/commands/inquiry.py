@@ -56,7 +56,7 @@ STANDARD_INQUIRY = Struct(
         Padding(2),
         "protect" / Flag,
     ),
-    "ports" / Const(0, Byte),  # ENCSERV and MULTIP
+    "ports" / Const(0x10, Byte),  # MULTIP, because each portal is a target port
     "queueing" / BitStruct(Padding(6), "cmdque" / Flag, Padding(1)),
     "vendor" / Bytes(8),
     "product" / Bytes(16),

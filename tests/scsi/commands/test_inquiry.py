@@ -20,7 +20,7 @@ STANDARD = "12 00 00 00 FF 00"
 
 def test_standard_inquiry_describes_a_disk():
     data = data_of(run(make_disk(), make_nexus(), STANDARD))
-    assert data[:8] == bytes.fromhex("00 00 06 12 5B 08 00 02")
+    assert data[:8] == bytes.fromhex("00 00 06 12 5B 08 10 02")
     assert data[8:36] == b"PYISCSI Virtual Disk    0001"
     assert struct.unpack(">8H", data[58:74]) == (
         *(0x00A0, 0x0960, 0x0460, 0x04C0, 0x0600),
