@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from threading import Event
 from typing import Self
 
 current_restore: ContextVar[str | None] = ContextVar("current_restore", default=None)
@@ -74,6 +75,8 @@ class OperationLocks:
     def __init__(self) -> None:
         self._running: list[Operation] = []
         self._waiters: list[asyncio.Future[None]] = []
+        self.activity = Event()
+        """Set whenever an operation or a job makes progress. The scheduler clears it."""
 
     def holder(self, scope: Scope) -> Operation | None:
         """Return the oldest operation that holds a part of `scope`."""

@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager, contextmanager
 from math import inf
 from time import monotonic
 
+from ..util.progress import on_activity
+
 # How long one flush should take. It is short because a commit on another disk sends several
 # requests to the drive, each of which may have to wait for such a flush.
 FLUSH_S = 0.125
@@ -55,6 +57,7 @@ class FlushBatch:
         self._cost_bytes += length_bytes + min(distance_bytes, SEEK_BYTES)
         self._bytes += length_bytes
         self._writes += 1
+        on_activity.get()()
 
     @property
     def is_full(self) -> bool:

@@ -1,10 +1,14 @@
 """Progress that follows a disk's data instead of its size, because holes take no time."""
 
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 
 Progress = Callable[[int, int], None]
 """A callback that receives the bytes done and the total. It may raise to cancel the work."""
+
+on_activity: ContextVar[Callable[[], None]] = ContextVar("on_activity", default=lambda: None)
+"""Called by long work that has no `Progress`, so that a slow job is not taken for a hung one."""
 
 # This percentage of the progress follows the position on the disk instead of the data, in case the
 # estimate of the data is too low.

@@ -20,6 +20,7 @@ from ...storage.file_names import why_unusable
 from ...util.errors import ExpectedError
 from ...util.os_errors import describe_os_error
 from ...util.permissions import make_private_directory
+from ...util.progress import on_activity
 from ..control import ControlError
 from ..control.origin import current_origin
 from ..control.schema import ProgressReport
@@ -76,6 +77,7 @@ def _wait_for_other_backups(config: Config, destination: Path) -> None:
         for known_destination in known_destinations(config)
     ]
     while any(map(is_locked, [*locks, destination / LOCK])):
+        on_activity.get()()
         time.sleep(_POLL_S)
 
 
@@ -88,10 +90,14 @@ class Execution:
         self._was_cancelled = False
         self._warnings: list[str] = []
         self._reasons: list[str] = []
+        self._progress = ProgressReport(step="waiting", done_bytes=0, total_bytes=0)
+        self._next_report_s = 0.0
 
     def run(self, run: Run | ActionRun) -> RunResult:
         """Carry out the run, and return its result, which includes any exception. Blocking."""
         current_origin.set(run.origin)
+        if isinstance(run, Run):
+            on_activity.set(self._report)
         context = ActionContext(Path(run.config_file), inform=self._inform, progress=self._step)
         try:
             result = run_job(run, context) if isinstance(run, Run) else _run_action(run, context)
@@ -115,21 +121,23 @@ class Execution:
 
     @contextmanager
     def _step(self, step: str) -> Iterator[Callable[[int, int], None]]:
-        next_s = 0.0
-
         def report(done_bytes: int, total_bytes: int) -> None:
-            nonlocal next_s
             # A cancellation works like Ctrl-C: the action cleans up as it does after any error.
             if self._cancel.is_set():
                 self._was_cancelled = True
                 raise ExpectedError(f"it was cancelled while {step}")
-            if time.monotonic() >= next_s:
-                next_s = time.monotonic() + _PROGRESS_S if done_bytes else 0.0
-                progress = ProgressReport(step=step, done_bytes=done_bytes, total_bytes=total_bytes)
-                self._send(RunProgress(progress=progress, warnings=self._warnings))
+            if not (done_bytes and self._progress["done_bytes"]):  # the step is beginning
+                self._next_report_s = 0.0
+            self._progress = {"step": step, "done_bytes": done_bytes, "total_bytes": total_bytes}
+            self._report()
 
         report(0, 0)
         yield report
+
+    def _report(self) -> None:
+        if time.monotonic() >= self._next_report_s:
+            self._next_report_s = time.monotonic() + _PROGRESS_S
+            self._send(RunProgress(progress=self._progress, warnings=self._warnings))
 
 
 def _run_action(run: ActionRun, context: ActionContext) -> RunResult:

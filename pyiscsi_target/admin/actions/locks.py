@@ -23,9 +23,11 @@ from ...config.model import Config
 from ...storage.file.os_lock import try_lock_byte
 from ...util.files import entries_in
 from ...util.permissions import open_lock_file
+from ...util.progress import on_activity
 from .configs import find_disk
 
 _FILE = "commands.lock"
+_STATE_LOCKS = _FILE, "backup-*.lock"  # the second is a `running_lock`
 _POLL_S = 0.05
 
 
@@ -78,6 +80,7 @@ def holding_locks(
                 yield
                 return
         on_busy(busy)
+        on_activity.get()()
         time.sleep(_POLL_S)
 
 
@@ -87,7 +90,8 @@ def exit_now(status: int) -> NoReturn:
     # which never happens on a hung FUSE file system.
     for link in entries_in(Path("/proc/self/fd")):
         with suppress(OSError):
-            if (target := os.readlink(link)).startswith("socket:") or target.endswith(_FILE):
+            target = os.readlink(link)
+            if target.startswith("socket:") or any(map(Path(target).match, _STATE_LOCKS)):
                 os.dup2(os.open(os.devnull, os.O_RDONLY), int(link.name))
     os._exit(status)
 

@@ -19,7 +19,6 @@ from .process import KILLED, ActionRun, RunProgress, RunResult, Worker
 RUNNING_MAX = 8
 FINISHED_MAX = 20  # the oldest result is dismissed first
 CANCEL_S = 30.0  # for a cancelled worker to clean up, which it never does if a drive hangs
-_EXIT_S = 1.0  # for a worker to release its locks before it is killed
 
 
 class _Operation:
@@ -39,9 +38,7 @@ class _Operation:
 
     def cancel(self) -> None:
         if not self.worker.is_cancelling:
-            loop = asyncio.get_running_loop()
-            loop.call_later(CANCEL_S, self.worker.close_input)
-            loop.call_later(CANCEL_S + _EXIT_S, self.task.cancel)
+            asyncio.get_running_loop().call_later(CANCEL_S, self.task.cancel)
             self.worker.cancel()
 
     def _on_progress(self, progress: RunProgress) -> None:

@@ -8,6 +8,7 @@ from itertools import chain
 from pathlib import Path
 
 from ...util.durability import sync_file
+from ...util.progress import on_activity
 from ..formats import ImageFormat, format_of
 
 _NTFS_SPARSE = 0x200  # FILE_ATTRIBUTE_SPARSE_FILE
@@ -38,6 +39,7 @@ def fill_ntfs_holes(
         for offset in chain([0], reversed(range(_FILL_BYTES, status.st_size, _FILL_BYTES))):
             if not (ntfs_attributes(path) or 0) & _NTFS_SPARSE:
                 break
+            on_activity.get()()
             file.seek(offset)
             block = file.read(_FILL_BYTES)
             if (start := block.find(_EMPTY_CLUSTER)) >= 0:

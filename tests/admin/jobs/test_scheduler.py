@@ -15,6 +15,7 @@ from pyiscsi_target.admin.jobs.history import DOCUMENT
 from pyiscsi_target.admin.jobs.process import RunResult
 from pyiscsi_target.admin.last_backups.store import LastBackups
 from pyiscsi_target.config.model import Config
+from pyiscsi_target.disks.operation_locks import OperationLocks, Scope
 from pyiscsi_target.state.store import StateError, StateStore
 
 pytestmark = pytest.mark.skipif(os.name == "nt", reason="Windows cannot change a process's TZ")
@@ -43,7 +44,7 @@ class Server:
         self.directory, self.store = directory, MemoryStore()
         self.now_s, self.is_active = 0.0, True
         self.runs, self.killed, self.errors = [], [], []
-        self.damaged = []
+        self.damaged, self.locks = [], OperationLocks()
         self.may_finish = asyncio.Event()
         self.may_finish.set()
         self.scheduler = None
@@ -61,6 +62,7 @@ class Server:
 
     async def _run(self, run, on_progress):
         name, local = os.path.basename(run.destination), time.localtime(self.now_s)
+        self.on_progress = on_progress
         self.runs.append(f"{name} {time.strftime('%m-%d %H:%M %Z', local)}{' verify' * run.verify}")
         try:
             await self.may_finish.wait()
@@ -91,7 +93,9 @@ class Server:
         if jobs:
             self.configure(**jobs)
         file = self.directory / "config.toml"
-        self.scheduler = scheduler.Scheduler(lambda: self.config, file, lambda: self.is_active)
+        self.scheduler = scheduler.Scheduler(
+            lambda: self.config, file, lambda: self.is_active, self.locks
+        )
         self.backups = LastBackups(self.store, watches=False)
         await self.scheduler.start(self.store, self.backups)
         await self.run_until(when)
@@ -333,6 +337,64 @@ async def test_job_is_late_only_if_it_hangs(server):
     assert not server.alerts()
     await server.run_until("01-03 04:00")
     assert [alert.kind for alert in server.alerts()] == ["backup_late"]
+
+
+@pytest.fixture
+async def stalled(server, monkeypatch):
+    """Job "a" has begun and is silent, and job "b" is due. Yields a function that passes time."""
+    minute_ended = asyncio.Queue()
+
+    async def wait(futures, timeout):  # noqa: ASYNC109
+        assert timeout == 60
+        await minute_ended.get()
+        minute_ended.task_done()
+
+    async def pass_minutes(count):
+        for _ in range(count):
+            minute_ended.put_nowait(None)
+            await minute_ended.join()
+
+    monkeypatch.setattr(scheduler, "asyncio", SimpleNamespace(**{**vars(asyncio), "wait": wait}))
+    await server.start("01-01 12:00", a={}, b={"time": "03:10"})
+    server.may_finish.clear()
+    await server.run_until("01-02 03:20")
+    return pass_minutes
+
+
+async def test_job_without_progress_fails_and_frees_the_others(server, stalled):
+    await stalled(29)
+    assert not server.alerts()
+    await stalled(1)
+    server.may_finish.set()
+    await server.run_until("01-02 03:40")
+    (alert,) = server.alerts()
+    assert (alert.kind, alert.cause) == ("backup_failed", str(server.directory / "a"))
+    assert "no progress for 30 minutes" in alert.text
+    assert server.runs == ["a 01-02 03:00 CET", "b 01-02 03:20 CET"]
+
+
+@pytest.mark.parametrize("whose", ["the job's", "another operation's"])
+async def test_progress_restarts_the_time_limit(server, stalled, whose):
+    for _ in range(3):
+        await stalled(29)
+        if whose == "the job's":
+            server.on_progress({"step": "verifying", "done_bytes": 0, "total_bytes": 0})
+        else:
+            server.locks.activity.set()
+    await stalled(30)
+    assert not server.alerts()
+    await stalled(1)
+    assert server.alerts()
+
+
+async def test_wait_for_a_restore_does_not_count_but_a_hung_operation_does(server, stalled):
+    with server.locks.hold_now(Scope.of(["data"]), "restoring", restore="1"):
+        await stalled(100)
+    with server.locks.hold_now(Scope.of(["data"]), 'resizing disk "data"'):
+        await stalled(29)
+        assert not server.alerts()
+        await stalled(1)
+    assert 'resizing disk "data"' in server.alerts()[0].text
 
 
 async def test_jobs_run_although_their_history_cannot_be_saved(server):

@@ -173,7 +173,6 @@ async def test_cancelled_restore_keeps_the_disk_offline_until_it_is_repeated(pag
 async def test_cancelled_restore_that_hangs_is_killed(page, monkeypatch):
     page.live.allowed_error = "disk_not_ready"
     monkeypatch.setattr(operations, "CANCEL_S", 0)
-    monkeypatch.setattr(operations, "_EXIT_S", 0)
     request = {"folder": str(await back_up(page)), "disk": "data"}
     async with paused(page, monkeypatch, "restoring", "restore-disk", **request) as path:
         await page.ask(f"{path}/cancel", {})

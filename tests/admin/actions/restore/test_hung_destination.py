@@ -11,6 +11,7 @@ import pytest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers.restore.transfer import Overwrite
 from pyiscsi_target.admin.jobs import operations
+from pyiscsi_target.admin.jobs import process as job_process
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.system.capabilities import FUSE
@@ -52,7 +53,7 @@ async def test_other_restore_runs_after_a_hung_one_was_ended(tmp_path, monkeypat
     check = Overwrite._before_change
     monkeypatch.setattr(Overwrite, "_before_change", before_change)
     monkeypatch.setattr(operations, "CANCEL_S", 0)
-    monkeypatch.setattr(operations, "_EXIT_S", 10)
+    monkeypatch.setattr(job_process, "_EXIT_S", 10)
     async with serving(config_of(tmp_path, disks=disks, server=server), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         await succeeds("backup", file, folder)
