@@ -1,17 +1,14 @@
 """Predicts what a changed config does to the next start, with the checks of the `check` command.
 
 Both configs are checked, and only new problems are reported. Only the parts that differ are
-checked, each in its own thread and for a limited time, so that a hung drive blocks no change.
+checked, under a deadline, so that a hung drive blocks no change.
 Added disks are not opened, because whatever adds one opens it anyway.
 """
 
-import time
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import Future, wait
 from functools import partial
 from pathlib import Path
-from threading import Thread
 
 from ...config.advice import advise, advise_values
 from ...config.messages import KeyPath, Message, Unfinished, spell
@@ -19,6 +16,7 @@ from ...config.model import Config
 from ...config.values import Endpoint
 from ...server.reload.plan import Finding, new_findings
 from ...storage.formats import ImageFormat
+from ...util.deadlines import SPIN_UP_S, run_unless_stalled
 from ...util.long_lists import join_abbreviated
 from .certificate_check import inspect_certificate
 from .container_files import data_without_volume
@@ -27,8 +25,7 @@ from .preflight import try_portals, web_problems, why_disk_unusable
 from .state_advice import changed_identities, lost_registrations
 from .web_process import Https
 
-TIMEOUT_S = 10.0  # for all checks
-NEXT_CHECK_S = 0.2  # if a check takes longer than this, start the next one
+TIMEOUT_S = SPIN_UP_S
 
 _NO_WEB_UI = "The web UI will not work after a restart"
 
@@ -58,29 +55,19 @@ def next_start_findings(
     for name in _affected_disks(before, after):
         checks["disks", name] = partial(_disk, name=name, base_dir=base_dir)
 
-    results: dict[KeyPath, Future[list[Finding]]] = {key: Future() for key in checks}
-    deadline_s = time.monotonic() + TIMEOUT_S
-    for key, check in checks.items():
-        if time.monotonic() < deadline_s:
-            Thread(target=_run, args=(check, before, after, results[key]), daemon=True).start()
-            wait([results[key]], NEXT_CHECK_S)
-    finished, _ = wait(results.values(), max(0.0, deadline_s - time.monotonic()))
-
-    findings = [
-        finding for result in results.values() if result in finished for finding in result.result()
-    ]
-    if late := [key for key, result in results.items() if result not in finished]:
+    # A check that hangs says nothing about a later one, which has other configs.
+    calls = {key: partial(_new_findings, check, before, after) for key, check in checks.items()}
+    results = run_unless_stalled({call: call for call in calls.values()}, TIMEOUT_S)
+    findings = [finding for result in results.values() for finding in result]
+    if late := [key for key, call in calls.items() if call not in results]:
         findings.append(_unchecked(late))
     return findings
 
 
-def _run(check: _Check, before: Config, after: Config, result: Future[list[Finding]]) -> None:
-    try:
-        findings = [*check(after)]
-        known = [*check(before)] if findings else []
-        result.set_result(new_findings(known, findings))
-    except BaseException as error:
-        result.set_exception(error)
+def _new_findings(check: _Check, before: Config, after: Config) -> list[Finding]:
+    findings = [*check(after)]
+    known = [*check(before)] if findings else []
+    return new_findings(known, findings)
 
 
 def _paths(config: Config) -> set[tuple[str, str]]:
