@@ -17,7 +17,8 @@ from tests.support.system.process import run_tool
 def _arguments(load: Load) -> str:
     """Return the options with which `cluster_load` runs the same workload."""
     arguments = f"-b {load.block_bytes} -d {load.depth}"
-    for option, is_set in (("-w 100", load.writes), ("-f", load.fua), ("-s", load.sequential)):
+    writes = f"-w {100 - load.read_percent}"
+    for option, is_set in ((writes, load.writes), ("-f", load.fua), ("-s", load.sequential)):
         if is_set:
             arguments += f" {option}"
     return arguments

@@ -195,7 +195,7 @@ def _warn(url: TargetUrl, probed: ProbeResult, *, writes: bool) -> None:
     if probed.is_mostly_empty and not writes:
         inform(logging.WARNING, f"{url}: {_MOSTLY_EMPTY}")
     if writes and not probed.supports_fua:
-        skipping = "skipping the log and checkpoint workloads"
+        skipping = "skipping the log, checkpoint and OLTP workloads"
         inform(logging.WARNING, f"{url}: the disk does not support FUA; {skipping}")
 
 

@@ -1,4 +1,4 @@
-"""A stream of READs or WRITEs that differ only in their addresses, at little CPU time each.
+"""A stream of READs and WRITEs of one size, at little CPU time each.
 
 The initiator's engine builds several objects for a command and copies its data, which takes longer
 than a fast target needs to execute it. A stream packs each command in one call, and only counts the
@@ -53,6 +53,7 @@ class CommandStream:
         self.received_ns = 0  # when the latest bytes arrived; set by the caller
         # The bytes received so far for each unfinished READ, by task tag.
         self._partly_read: dict[int, int] = {}
+        self._write_tags: set[int] = set()  # of the WRITEs in flight
         self._sent_count = 0
         self._writer = engine.writer
         self._load = load
@@ -60,22 +61,18 @@ class CommandStream:
         self._lun = encode_lun(disk.lun)
         self._blocks = load.block_bytes // disk.block_size
         self._positions = disk.range_bytes // load.block_bytes
-        if load.writes:
-            self._name = "WRITE(16)"
-            self._data = memoryview(randbytes(load.block_bytes))
-            cdb = cdbs.write_16(0, self._blocks, fua=load.fua)
-            flags = TaskAttribute.SIMPLE | CommandFlag.WRITE
-        else:
-            self._name = "READ(16)"
-            self._data = memoryview(b"")
-            cdb = cdbs.read_16(0, self._blocks)
-            flags = TaskAttribute.SIMPLE | CommandFlag.READ
-        self._read_length = load.block_bytes - len(self._data)
+        self._data = memoryview(randbytes(load.block_bytes) if load.writes else b"")
         self._inline, self._unsolicited_end = engine.unsolicited(len(self._data))
+        flags = TaskAttribute.SIMPLE | CommandFlag.WRITE
         if self._inline == self._unsolicited_end:
             flags |= FINAL
         start = _COMMAND_START.pack(Opcode.SCSI_COMMAND, flags, self._inline, self._lun)
-        self._template = start, cdb[:2], cdb[10:]
+        cdb = cdbs.write_16(0, self._blocks, fua=load.fua)
+        self._write_template = start, cdb[:2], cdb[10:]
+        flags = TaskAttribute.SIMPLE | CommandFlag.READ | FINAL
+        start = _COMMAND_START.pack(Opcode.SCSI_COMMAND, flags, 0, self._lun)
+        cdb = cdbs.read_16(0, self._blocks)
+        self._read_template = start, cdb[:2], cdb[10:]
         self._immediate_data = bytes(self._data[: self._inline]) + bytes(-self._inline % 4)
         if engine.parameters.data_digest:
             self._immediate_data += digest(self._immediate_data)
@@ -84,7 +81,7 @@ class CommandStream:
         """Queue as many commands as the queue depth and the command window allow."""
         writer = self._writer
         size = self._load.block_bytes
-        start, before, after = self._template
+        read_share = self._load.read_percent / 100
         has_header_digest = writer.parameters.header_digest
         cmd_sn = writer.cmd_sn
         window_end = (writer.max_cmd_sn + 1) & SERIAL_MASK
@@ -96,11 +93,16 @@ class CommandStream:
             itt = self._sent_count & _TAG_MASK
             self._sent_count += 1
             self.sent_ns[itt] = now_ns
+            is_write = self._load.writes and random() >= read_share
+            start, before, after = self._write_template if is_write else self._read_template
             header = _COMMAND.pack(start, itt, size, cmd_sn, writer.exp_stat_sn, before, lba, after)
             writer.cmd_sn = cmd_sn = (cmd_sn + 1) & SERIAL_MASK
             writer.outgoing.append(header)
             if has_header_digest:
                 writer.outgoing.append(digest(header))
+            if not is_write:
+                continue
+            self._write_tags.add(itt)
             if self._inline:
                 writer.outgoing.append(self._immediate_data)
             if self._inline < self._unsolicited_end:
@@ -133,12 +135,17 @@ class CommandStream:
 
         writer.exp_stat_sn = (stat_sn + 1) & SERIAL_MASK
         sent_ns = self.sent_ns.pop(itt)
+        if itt in self._write_tags:
+            self._write_tags.remove(itt)
+            name, read_length = "WRITE(16)", 0
+        else:
+            name, read_length = "READ(16)", self._load.block_bytes
         if status or response:
             sense = sense_in(data) if opcode == _SCSI_RESPONSE else b""
-            self._on_failure(self._name, Result(status, raw_sense=sense, response=response))
-        elif read_bytes != self._read_length or flags & _HAS_RESIDUAL:
+            self._on_failure(name, Result(status, raw_sense=sense, response=response))
+        elif read_bytes != read_length or flags & _HAS_RESIDUAL:
             size = self._load.block_bytes
-            raise BadAnswer(f"{self._name}: the target did not transfer exactly {size} bytes")
+            raise BadAnswer(f"{name}: the target did not transfer exactly {size} bytes")
         else:
             self.latencies.add(self.received_ns - sent_ns)
         return True

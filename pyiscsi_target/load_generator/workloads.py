@@ -22,6 +22,7 @@ class Load:
     writes: bool = False
     fua: bool = False
     sequential: bool = False
+    read_percent: int = 0  # the share of reads in a workload that writes
     label: str = ""  # if set, the title shows this instead of the access pattern
 
     @property
@@ -38,6 +39,8 @@ class Load:
         kib = self.block_bytes >> 10
         size = f"{kib} KiB" if kib < 1024 else f"{kib >> 10} MiB"
         order = "sequential" if self.sequential else "random"
+        if self.read_percent:
+            return f"{size} {order} read with {100 - self.read_percent}% FUA writes"
         if self.fua:
             return f"{size} {order} FUA write"
         return f"{size} {order} {'write' if self.writes else 'read'}"
@@ -53,6 +56,7 @@ LOADS = (
     Load(1 << 20, 4, writes=True),
     Load(4096, 1, writes=True, fua=True, sequential=True, label="Log: sequential 4 KiB FUA"),
     Load(8192, 32, writes=True, fua=True, label="Checkpoint: random 8 KiB FUA"),
+    Load(8192, 32, writes=True, fua=True, read_percent=70, label="OLTP: 8 KiB, 30% FUA writes"),
 )
 
 

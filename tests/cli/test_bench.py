@@ -107,6 +107,7 @@ def test_empty_disk_is_filled_and_measured_within_that_range(server, folder, mon
         "1 MiB random write, 4 in flight",
         "4 KiB sequential FUA write, 1 in flight",
         "8 KiB random FUA write, 32 in flight",
+        "8 KiB random read with 30% FUA writes, 32 in flight",
     ]
     assert {row["disks"][0]["range_bytes"] for row in rows} == {bench.FILL_BYTES}
     assert "cache" in result.stderr

@@ -41,27 +41,25 @@ def test_the_job_file_measures_its_four_loads(linux, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("name", "size_bytes", "write_share", "queue_depth"),
-    [("commit", 4096, 1.0, "1"), ("oltp", 8192, 0.3, "32")],
-)
-def test_recipe_runs_its_load_and_leaves_the_other_files(
-    linux, tmp_path, name, size_bytes, write_share, queue_depth
-):
-    (recipe,) = re.findall(rf"^fio --name={name} (?:.*\\\n)*.*", PAGE, re.MULTILINE)
+def test_recipe_runs_its_loads_and_leaves_the_other_files(linux, tmp_path):
+    (recipe,) = re.findall(r"^file=.*?(?=^```)", PAGE, re.MULTILINE | re.DOTALL)
     # A count instead of a duration, so that a slow guest also gets a large sample.
     short = recipe.replace("--size=1g", "--size=8m").replace("--time_based --runtime=10", "")
+    short = re.sub(r"--name=(\w+)", r"\g<0> --output-format=json --output=/tmp/\1.json", short)
+    loads = {"commit": (4096, 1.0, "1"), "oltp": (8192, 0.3, "32")}
     with serving_to(linux, Setup({"data": {"path": "data.img", "size": "64 MiB"}}), tmp_path):
         log_in(linux)
         device = disk(linux)
         linux.run(f"mkfs.ext4 -q {device} && mount {device} /mnt")
-        linux.run(f"mkdir /mnt/data && echo needed > /mnt/data/{name}")
-        linux.run(f"{short} --output-format=json --output=/tmp/fio.json")
-        (job,) = json.loads(linux.run("cat /tmp/fio.json"))["jobs"]
-        assert linux.run("grep -r '' /mnt/data") == f"/mnt/data/{name}:needed"
-        assert linux.run("ls -A /mnt/data") == name
+        linux.run("mkdir /mnt/data && echo needed > /mnt/data/oltp")
+        linux.run(short.strip())
+        results = {name: json.loads(linux.run(f"cat /tmp/{name}.json")) for name in loads}
+        assert linux.run("grep -r '' /mnt/data") == "/mnt/data/oltp:needed"
+        assert linux.run("ls -A /mnt/data") == "oltp"
         linux.run("umount /mnt")
-    reads, writes = job["read"]["total_ios"], job["write"]["total_ios"]
-    assert (reads + writes) * size_bytes == 8 * MIB
-    assert writes / (reads + writes) == pytest.approx(write_share, abs=0.05)
-    assert max(job["iodepth_level"], key=job["iodepth_level"].get) == queue_depth
+    for name, (size_bytes, write_share, queue_depth) in loads.items():
+        (job,) = results[name]["jobs"]
+        reads, writes = job["read"]["total_ios"], job["write"]["total_ios"]
+        assert (reads + writes) * size_bytes == 8 * MIB
+        assert writes / (reads + writes) == pytest.approx(write_share, abs=0.05)
+        assert max(job["iodepth_level"], key=job["iodepth_level"].get) == queue_depth

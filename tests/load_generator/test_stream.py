@@ -1,5 +1,7 @@
 """A stream follows the protocol, and counts only commands that transferred all of their data."""
 
+from itertools import cycle
+
 import pytest
 
 from pyiscsi_target.client import BadAnswer, Initiator, Portal, cdbs
@@ -7,6 +9,7 @@ from pyiscsi_target.iscsi.constants import FINAL, DataInFlag
 from pyiscsi_target.iscsi.initiator.events import TargetFailed
 from pyiscsi_target.iscsi.keys import Limits
 from pyiscsi_target.iscsi.pdu import DataIn, NopIn, ScsiResponse
+from pyiscsi_target.load_generator import stream
 from pyiscsi_target.load_generator.stream import CommandStream
 from pyiscsi_target.load_generator.workloads import DiskInfo, Load
 from tests.support.protocol.engine import TARGET_NAME, Disk, Pair, Policy, Target
@@ -69,6 +72,23 @@ def test_log_writes_are_complete_and_sequential_with_any_login_keys(initial_r2t,
     expected = [cdbs.write_16(lba, 8, fua=True) for lba in (0, 8, 16, 0)]
     assert [command.cdb for command in run.target.commands] == expected
     assert {len(b"".join(command.data)) for command in run.target.commands} == {SIZE}
+
+
+@pytest.mark.parametrize("immediate_data", [False, True])
+def test_mix_sends_and_counts_its_shares_of_reads_and_writes(monkeypatch, immediate_data):
+    monkeypatch.setattr(stream, "random", cycle(tenths / 10 for tenths in range(10)).__next__)
+    load = Load(SIZE, 10, writes=True, fua=True, sequential=True, read_percent=70)
+    run = Running(load, limits=Limits(initial_r2t=False, immediate_data=immediate_data))
+    reads, writes = run.target.commands[:7], run.target.commands[7:]
+    assert [read.cdb for read in reads] == [cdbs.read_16(lba % 24, 8) for lba in range(0, 56, 8)]
+    assert [write.cdb for write in writes] == [cdbs.write_16(n, 8, fua=True) for n in (8, 16, 0)]
+    for write in writes:
+        assert len(b"".join(write.data)) == SIZE
+        run.target.connection.respond(write, 0)
+    for read in reads:
+        run.target.connection.respond(read, 0, data=bytes(SIZE))
+    run.receive(run.target.sent())
+    assert run.stream.latencies.count == 10
 
 
 def test_read_is_counted_only_when_its_last_byte_has_arrived():
