@@ -6,6 +6,7 @@ latencies are the server's. The exit status is 1 if a guarantee was violated.
 
 import argparse
 import asyncio
+import gc
 import math
 import multiprocessing
 import os
@@ -16,7 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from tests.hostile.attacks import ATTACKS
-from tests.hostile.runner import run_in_new_loop
+from tests.hostile.runner import Traffic, run_in_new_loop
 from tests.support.markdown import table
 from tests.support.scenarios.attack_harness import LIMIT_BYTES, SLACK_BYTES, server_under_attack
 from tests.support.servers.server import ROOT
@@ -36,6 +37,9 @@ attack. The server passes if that client read no wrong data, lost no session and
 {SLACK_MIB} MiB for reusable buffers, PDUs and fragmentation.
 [Security](../SECURITY.md) describes what the server guarantees.
 """
+BASELINE = "no_attack"
+BASELINE_NOTE = "The row without an attack shows the delays that the machine itself causes."
+ROWS = (BASELINE, *ATTACKS)
 HEAD = ["attack", "connections", "MB sent", "client commands"]
 HEAD += ["median ms", "p99 ms", "worst ms", "memory growth MiB", "passed"]
 
@@ -43,7 +47,7 @@ HEAD += ["median ms", "p99 ms", "worst ms", "memory growth MiB", "passed"]
 def arguments(argv=None):
     parser = argparse.ArgumentParser(prog="python -m tests.hostile", description=__doc__)
     parser.add_argument("--seconds", type=float, default=20.0, help="of each attack")
-    parser.add_argument("--only", action="append", choices=ATTACKS, metavar="NAME", default=[])
+    parser.add_argument("--only", action="append", choices=ROWS, metavar="NAME", default=[])
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--write", action="store_true", help="put the table into bench/ATTACKS.md")
     options = parser.parse_args(argv)
@@ -68,7 +72,13 @@ async def measure(name, seconds, seed, pool):
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory() as directory:
         async with server_under_attack(Path(directory)) as (endpoint, outcome):
-            sent = await loop.run_in_executor(pool, run_in_new_loop, endpoint, name, seconds, seed)
+            if name == BASELINE:
+                await asyncio.sleep(seconds)
+                await outcome.good.wait_for_commands(1)
+                sent = Traffic(connections=0, sent_bytes=0)
+            else:
+                attack = (endpoint, name, seconds, seed)
+                sent = await loop.run_in_executor(pool, run_in_new_loop, *attack)
             latencies_s = sorted(outcome.good.latencies_s)
     worst_s = latencies_s[-1]
     p99_s = latencies_s[math.ceil(len(latencies_s) * 0.99) - 1]
@@ -86,9 +96,10 @@ async def measure(name, seconds, seed, pool):
 
 def main():
     options = arguments()
+    gc.freeze()  # a full collection would add 100 ms to a latency of the well-behaved client
     rows = []
     spawn = multiprocessing.get_context("spawn")
-    for name in options.only or ATTACKS:
+    for name in options.only or ROWS:
         with ProcessPoolExecutor(1, spawn, initializer=os.nice, initargs=(5,)) as pool:
             try:
                 row = asyncio.run(measure(name, options.seconds, options.seed, pool))
@@ -102,7 +113,7 @@ def main():
     text = f"{options.seconds:g} s each, {system}:\n\n{table(HEAD, rows)}"
     print(text)
     if options.write:
-        RESULTS.write_text(f"{INTRODUCTION}\n{text}\n", "utf-8")
+        RESULTS.write_text(f"{INTRODUCTION}\n{text}\n\n{BASELINE_NOTE}\n", "utf-8")
     return int(any(row[-1] != "yes" for row in rows))
 
 

@@ -7,7 +7,7 @@ and keep its session, and the memory use of the server must stay bounded.
 import pytest
 
 from tests.hostile import commands
-from tests.hostile.__main__ import INTRODUCTION, RESULTS
+from tests.hostile.__main__ import HEAD, INTRODUCTION, RESULTS, ROWS, measure
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.runner import AREAS, run_attack
 from tests.support.scenarios.attack_harness import attacking
@@ -33,6 +33,13 @@ async def test_every_io_engine_withstands_the_command_attacks(tmp_path, io_engin
             if attack.__module__ == commands.__name__:
                 print(name)
                 await run_attack(attacker, name)
+
+
+@pytest.mark.slow
+async def test_first_row_of_the_results_measures_the_client_without_an_attack():
+    row = dict(zip(HEAD, await measure(ROWS[0], 0.2, seed=1, pool=None), strict=True))
+    assert (row["attack"], row["connections"]) == ("no attack", "0")
+    assert int(row["client commands"]) > 0
 
 
 def test_published_results_state_the_limits_that_the_tests_apply():

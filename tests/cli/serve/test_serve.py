@@ -1,6 +1,7 @@
 """`serve`: its output and exit status, with a fake application."""
 
 import errno
+import gc
 import importlib
 import io
 import json
@@ -102,6 +103,16 @@ def test_serve_prints_an_overview_and_drains_on_exit(tmp_path, application):
     assert "iscsiadm" not in result.stdout
     assert f"pyiscsi-target status {tmp_path}/" in result.stdout
     assert application.calls == ["run", "drain"]
+
+
+def test_collection_after_the_start_does_not_scan_older_objects(tmp_path, monkeypatch):
+    """Initiators can already log in, and would wait for it."""
+    older = [tmp_path]
+    scanned = []
+    monkeypatch.setattr(gc, "collect", lambda: scanned.extend(map(id, gc.get_objects())))
+    assert serve(tmp_path).exit_code == 0
+    assert scanned
+    assert id(older) not in scanned
 
 
 def test_connection_commands_use_the_advertised_address(tmp_path):
