@@ -23,6 +23,7 @@ from tests.support.system.process import run_tool
 
 MIB = 1 << 20
 BLOCK = b"written".ljust(512, b".")
+NODE = Initiator("iqn.2026-11.lab.example:node1")
 
 
 async def use(target, lun=0):
@@ -65,13 +66,14 @@ def test_serve_works_as_a_synchronous_context_manager(tmp_path):
         assert asyncio.run(use(target, 1)) == MIB
         assert registered(target) == [0, 1]
         with (
-            target.fault(error="medium", disk="disk1"),
+            target.fault(error="medium", disk="disk1") as fault,
             pytest.raises(CommandFailed, match="MEDIUM"),
         ):
             asyncio.run(use(target, 1))
         assert asyncio.run(use(target, 1)) == MIB
         with pytest.raises(ValueError, match='no disk "disk2"'):
             target.fault(stall=True, disk="disk2")
+    assert fault.commands == 1
     assert image.read_bytes().startswith(BLOCK)
     with pytest.raises(StartError, match="no such directory"), serve("/missing/disk.img"):
         raise AssertionError("it must not start")
@@ -105,17 +107,61 @@ async def test_corrupt_affects_only_sessions_with_data_digests():
             assert await session.read(0, 0, 1) == bytes(512)
 
 
-@pytest.mark.slow
-async def test_freeze_stalls_only_the_given_initiator():
+@pytest.mark.parametrize("name", ["node1", NODE.name])
+async def test_freeze_stalls_only_the_given_initiator(name):
     async with serve() as target:
-        url, node = parse_url(target.url), Initiator("iqn.2026-11.lab.example:node1")
-        async with Session.connect(url.portal, url.target, node) as session:
-            with target.freeze(node.name):
+        url = parse_url(target.url)
+        async with Session.connect(url.portal, url.target, NODE) as session:
+            with target.freeze(name) as freeze:
+                assert freeze.commands == 0
                 answer = asyncio.create_task(session.capacity(0))
                 await use(target)
                 assert not answer.done()
+                assert freeze.commands == 1
             with pytest.raises(CommandFailed, match="UNIT ATTENTION"):
                 await answer
+    assert freeze.commands == 1
+
+
+async def test_name_that_can_match_no_initiator_is_rejected():
+    async with serve() as target:
+        calls = target.freeze, target.drop, target.corrupt
+        for call in (*calls, lambda name: target.fault(stall=True, initiator=name)):
+            for name in ("node1", "disks", "127.0.0.1", "iqn.2026-11.lab.example:*", ""):
+                with pytest.raises(ValueError, match=r"is not known|must not be empty"):
+                    call(name)
+        with target.freeze(NODE.name):  # it may log in later
+            pass
+        with pytest.raises(ValueError, match="every"):
+            target.fault(stall=True, every=0)
+
+
+async def test_drop_and_corrupt_can_select_an_initiator():
+    async with serve() as target:
+        url = parse_url(target.url)
+        async with (
+            Session.connect(url.portal, url.target, NODE) as node,
+            Session.connect(url.portal, url.target, Initiator(data_digest=True)) as other,
+        ):
+            assert target.corrupt("node1") == 0
+            target.drop(initiator="node1")
+            await other.ready(0)
+            with pytest.raises(ConnectionLost):
+                await node.ready(0)
+
+
+async def test_fault_counts_its_commands_even_after_it_has_expired():
+    async with serve() as target:
+        with target.fault(latency="1ms", command="write", duration="60min") as fault:
+            await use(target)
+            assert fault.commands == 1
+            await use(target)
+            target._ask("clear_faults")  # as its timer would
+            await use(target)
+            assert fault.commands == 2
+        assert target.fault(stall=True).commands == 0
+        target._ask("clear_faults")
+    assert fault.commands == 2
 
 
 @pytest.mark.slow

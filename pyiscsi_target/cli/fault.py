@@ -1,18 +1,15 @@
 """`pyiscsi-target fault`: inject faults into the running server."""
 
-from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
 import click
 
-from ..admin.actions.configs import full_initiator_name
-from ..admin.actions.inventory import current_status, list_initiators
 from ..admin.control import ControlError, Json, ask
-from ..admin.handlers.faults import ErrorName
-from ..config.iscsi_names import PREFIXES
+from ..admin.control.command_line import command_line
+from ..admin.handlers.faults import ErrorName, options_to_send
 from ..config.load import load_config
-from ..util import shell
 from ..util.errors import ErrorKind
 from .common import completion
 from .common.config_file import config_argument
@@ -92,25 +89,15 @@ def _ask(config: Path, request: str, **arguments: object) -> Json:
     return ask(load_config(config).server.state_dir, request, **arguments)
 
 
-def _full_name(config: Path, initiator: str | None) -> str | None:
-    """Expand the short name of an initiator that is connected or named in the config."""
-    if initiator is None or (initiator.startswith(PREFIXES) and "," not in initiator):
-        return initiator
-    loaded = load_config(config)
-    names = [known["name"] for known in list_initiators(loaded, current_status(loaded))]
-    name = full_initiator_name(initiator, names, loaded)
-    if name not in names and ("," in name or not name.startswith(PREFIXES)):
-        advice = "--initiator takes one name, not an address or a list"
-        echo(f'warning: initiator "{initiator}" is not known; {advice}', err=True)
-    return name
+def _to_send(config: Path, options: Json) -> Json:
+    ask_server = partial(_ask, config)
+    return options_to_send(options, ask_server, lambda text: echo(f"warning: {text}", err=True))
 
 
-def _inject(config: Path, options: Mapping[str, Any]) -> None:
-    options = {**options, "initiator": _full_name(config, options["initiator"])}
-    given = {name: value for name, value in options.items() if value}
-    number = _ask(config, "add_fault", options=given)["fault"]
+def _inject(config: Path, options: Json) -> None:
+    number = _ask(config, "add_fault", options=_to_send(config, options))["fault"]
     add_result(fault=number)
-    command = shell.join(["pyiscsi-target", "fault", "clear", str(config), str(number)])
+    command = command_line("fault", "clear", str(config), str(number))
     echo(f"Injected fault {number}. To clear it, run: {command}")
 
 
@@ -153,9 +140,9 @@ def clear(config: Path, number: int | None) -> None:
 @config_argument
 @_initiator_option
 @json_result
-def drop(config: Path, initiator: str | None) -> None:
+def drop(config: Path, **options: object) -> None:
     """Drop connections to simulate a network failure. Initiators can reconnect immediately."""
-    dropped = _ask(config, "drop", initiator=_full_name(config, initiator))["dropped"]
+    dropped = _ask(config, "drop", **_to_send(config, options))["dropped"]
     add_result(dropped=dropped)
     echo(f"Sessions dropped: {dropped}")
 
@@ -164,11 +151,11 @@ def drop(config: Path, initiator: str | None) -> None:
 @config_argument
 @_initiator_option
 @json_result
-def corrupt(config: Path, initiator: str | None) -> None:
+def corrupt(config: Path, **options: object) -> None:
     """Simulate network corruption by sending one bad data digest on each connection.
 
     This affects only initiators that use data digests.
     """
-    answer = _ask(config, "corrupt", initiator=_full_name(config, initiator))
+    answer = _ask(config, "corrupt", **_to_send(config, options))
     add_result(corrupted=answer["corrupted"])
     echo(f"Connections that will receive a bad data digest: {answer['corrupted']}")

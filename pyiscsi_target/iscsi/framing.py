@@ -18,7 +18,7 @@ under load, needs more code and more memory.
 """
 
 from ..util.memory import page_aligned
-from .constants import BHS_LENGTH
+from .constants import BHS_LENGTH, OPCODE_MASK, Opcode
 from .digest import DIGEST_LENGTH, matches
 from .pdu import DATA_SEGMENT_LENGTH_MASK, LENGTHS
 from .text import ProtocolError
@@ -187,7 +187,7 @@ class Framer:
             self._pool.give(memory)
             self.memory = _NO_MEMORY
             return 0
-        needed = self._unfinished_length(start)
+        needed = self._length_of(memory, start)
         if needed > len(memory):
             self.memory = page_aligned(needed)
         self.memory[: end - start] = memory[start:end]
@@ -201,13 +201,25 @@ class Framer:
         lun = self.memory[self._start + 8 : min(self._start + 16, self._end)]
         return int.from_bytes(lun, "big") if len(lun) == 8 else -1
 
-    def _unfinished_length(self, position: int) -> int:
-        """Return the maximum length of the PDU at `position`."""
-        lengths: int = LENGTHS.unpack_from(self.memory, position)[0]
+    def unhandled(self) -> bytes:
+        """Return the bytes that have been received, but not returned as frames."""
+        return self._rest or bytes(self.memory[self._start : self._end])
+
+    def count_commands(self, data: bytes) -> int:
+        """Return how many SCSI Commands begin in `data`, which starts with a PDU."""
+        count = position = 0
+        while position + BHS_LENGTH <= len(data):
+            count += data[position] & OPCODE_MASK == Opcode.SCSI_COMMAND
+            position += self._length_of(data, position)
+        return count
+
+    def _length_of(self, data: bytes | memoryview, position: int) -> int:
+        """Return the length of the PDU at `position`."""
+        lengths: int = LENGTHS.unpack_from(data, position)[0]
         return (
             BHS_LENGTH
             + (lengths >> 24) * 4
-            + DIGEST_LENGTH
+            + (DIGEST_LENGTH if self.header_digest else 0)
             + _framed_length(lengths & DATA_SEGMENT_LENGTH_MASK, self.data_digest)
         )
 

@@ -147,6 +147,7 @@ class Nexus:
 
     __slots__ = (
         "copies",
+        "faulted_tags",
         "fresh_start_commands",
         "in_doubt",
         "initiator_name",
@@ -186,6 +187,7 @@ class Nexus:
         # Selects the tasks that the initiator may have abandoned (`TargetDevice.set_in_doubt`)
         self.in_doubt: Callable[[Task], bool] | None = None
         self.waited_s = 0.0  # the total latency of its commands that had to wait
+        self.faulted_tags: set[int] = set()  # of the commands that injected faults are affecting
         self.copies: dict[bytes, CopyResult] = {}  # by list identifier
         self.transport: Transport | None = None
         # The validator borrows a host's initiator name, so reports must not count it as that host.

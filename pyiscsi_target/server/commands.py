@@ -234,6 +234,7 @@ class Commands:
             if result.data is not None:
                 self._memory.hold_until_sent(len(result.data), task.borrowed)
             self._respond(command, result)
+        self.nexus.faulted_tags.discard(task.tag)
         # If more completions are ready, as is common with Ceph, send all responses together.
         if self._reactor.has_ready_callbacks():
             self._owner.schedule_slice()

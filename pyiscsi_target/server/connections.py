@@ -12,7 +12,7 @@ import logging
 import secrets
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 
 from ..disks.hosts.record import HostRecord
 from ..iscsi.constants import LoginStatus
@@ -338,17 +338,15 @@ class Connections:
         """
         return sum(connection.corrupt_next_data() for connection in self._connections_of(initiator))
 
-    def freeze(self, initiator: str) -> Callable[[], None]:
-        """Simulate a cut cable for an initiator. Returns the function that ends the fault."""
+    @contextlib.contextmanager
+    def freeze(self, initiator: str) -> Iterator[Callable[[], int]]:
+        """Simulate a cut cable for an initiator. Yields a function that counts its commands."""
         cable = self._cut_cables[initiator] = CutCable()
         for connection in self._connections_of(initiator):
             cable.cut(connection)
-
-        def plug_in() -> None:
-            del self._cut_cables[initiator]
-            cable.plug_in()
-
-        return plug_in
+        yield cable.count_commands
+        del self._cut_cables[initiator]
+        cable.plug_in()
 
     def _connections_of(self, initiator: str | None) -> list[Connection]:
         """Return the connections that have a session, of one initiator or of all."""

@@ -149,6 +149,13 @@ class TestDelivery:
             pdu.framed() for pdu in sent
         ]
 
+    @EITHER_DIGEST
+    def test_commands_are_counted_among_other_pdus(self, digests):
+        other = Sent(1, b"\1" * 101, b"\1" * 4).stream(**digests)
+        command = b"\1" + other[1:]
+        framer = Receiver(None, **digests).framer
+        assert framer.count_commands(other + command + other + command + command[:47]) == 2
+
     def test_an_unfinished_pdu_is_not_framed(self):
         stream = Sent(1, b"12345").stream(data_digest=True)
         for length in range(len(stream)):

@@ -19,7 +19,6 @@ def assert_silent(peer):
         peer.socket.recv(1)
 
 
-@pytest.mark.slow
 async def test_a_short_freeze_delays_commands(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         node, other = await live.log_in(), await live.log_in(initiator=OTHER)
@@ -37,6 +36,7 @@ async def test_a_short_freeze_delays_commands(tmp_path):
         assert (await other.command(write_16(0, 1), data=BLOCK)).status == 0x18  # it is reserved
         await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
         assert_silent(node)
+        assert live.app.faults.report()[0]["commands"] == 2
         live.app.faults.clear()
         assert (await node.finish(reading)).data == bytes(512)
         assert not (await node.finish(writing)).status
@@ -78,3 +78,16 @@ async def test_a_frozen_initiator_cannot_log_in(tmp_path, monkeypatch):
         live.app.faults.clear()
         await second.wait_closed()
         await live.log_in()
+
+
+async def test_freeze_counts_commands_after_one_that_was_partly_received(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        node, other = await live.log_in(), await live.log_in(initiator=OTHER)
+        like_commands = b"\1" * 512
+        _, write = node.scsi(write_16(0, 1), data=like_commands, immediate_bytes=512)
+        await node.send(write[:100])
+        await other.command(read_16(0, 1), read_bytes=512)  # the server has read that part
+        live.app.faults.add(FREEZE)
+        await node.send(write[100:] + node.scsi(read_16(0, 1), read_bytes=512)[1])
+        await other.command(read_16(0, 1), read_bytes=512)
+        assert live.app.faults.report()[0]["commands"] == 2

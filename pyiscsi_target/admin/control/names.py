@@ -11,7 +11,7 @@ from difflib import get_close_matches
 from itertools import count
 from pathlib import PurePath
 from types import MappingProxyType
-from typing import Literal
+from typing import Any, Literal
 
 from ...config.iscsi_names import PREFIXES, check_name, copied_names, normalise
 from ...config.model import InitiatorRule
@@ -108,6 +108,13 @@ def expand_name(
         if matches:
             return matches[0]
     return None
+
+
+def expand_initiator_in(status: Mapping[str, Any], text: str) -> str | None:
+    """Like `expand_name`, for the initiators that a server's status report knows."""
+    known = {*status["short_names"], *status["aliases"]}
+    known -= {target["name"] for target in status["targets"]}
+    return expand_name(text, known, status["aliases"])
 
 
 class ShortNameClashes:

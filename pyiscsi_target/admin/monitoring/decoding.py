@@ -75,6 +75,8 @@ def _describe_command(record: CommandRecord) -> Json:
         details["expected_bytes"] = record.expected_length
     if record.data_in_length:
         details["returned_bytes"] = record.data_in_length
+    if record.is_faulted:
+        details["injected_fault"] = True
     if _number_of(record.lun) is None:
         details["lun_field"] = f"{record.lun:#018x}"
     return {

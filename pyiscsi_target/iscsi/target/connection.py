@@ -117,7 +117,7 @@ class TargetConnection:
         pool: BufferPool,
     ) -> None:
         self._policy = policy
-        self._framer = Framer(pool, LOGIN_SEGMENT_LENGTH)
+        self.framer = Framer(pool, LOGIN_SEGMENT_LENGTH)
         self._writer = ResponseWriter(stat_sn=0)  # the first Login Request sets the real StatSN
         self._login = LoginPhase(policy, random_bytes, self._writer)
         self._readers: Mapping[int, _Reader] = _LOGIN_READERS
@@ -141,9 +141,9 @@ class TargetConnection:
         self.unsent_length = self._writer.unsent_length
         self.corrupt_next_data = self._writer.corrupt_next_data
         self.succeed = self._writer.succeed  # only for commands without a `transfer`
-        self.writable = self._framer.writable
-        self.settle = self._framer.settle
-        self.unfinished_lun = self._framer.unfinished_lun
+        self.writable = self.framer.writable
+        self.settle = self.framer.settle
+        self.unfinished_lun = self.framer.unfinished_lun
 
     # Diagnosis
 
@@ -187,7 +187,7 @@ class TargetConnection:
         if self._stopped:
             return events
         self._events = events
-        framer = self._framer
+        framer = self.framer
         framer.received(length)
         frames = framer.frames(self._frame_limit)
         memory, window, commands = framer.memory, self.session.window, self.session.commands
@@ -259,7 +259,7 @@ class TargetConnection:
         self._writer.reject(reason, self._header_at(position))
 
     def _header_at(self, position: int) -> bytes:
-        return bytes(self._framer.memory[position : position + BHS_LENGTH])
+        return bytes(self.framer.memory[position : position + BHS_LENGTH])
 
     def _reject_unsupported(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         self._reject(RejectReason.COMMAND_NOT_SUPPORTED, position)
@@ -309,7 +309,7 @@ class TargetConnection:
     # Login
 
     def _read_login(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        request = LoginRequest.unpack(self._framer.memory, position)
+        request = LoginRequest.unpack(self.framer.memory, position)
         login_result = self._login.receive(request, bytes(data) if data is not None else b"")
         if login_result is not None:
             self._events.append(SessionRequested(login_result))
@@ -317,7 +317,7 @@ class TargetConnection:
             self._events.append(LoginHeld(*self.login_names))
 
     def _refuse_before_login(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        opcode = self._framer.memory[position] & OPCODE_MASK
+        opcode = self.framer.memory[position] & OPCODE_MASK
         raise ProtocolError(
             f"expected a Login Request, but the opcode is {opcode:02x}h",
             status=LoginStatus.INVALID_DURING_LOGIN,
@@ -338,9 +338,9 @@ class TargetConnection:
         self._writer.commands = session.commands
         parameters = session.attach(self.cid, self, self._writer.window, login_result.parameters)
         login_result.parameters = parameters
-        self._framer.max_segment_length = parameters.max_recv_data_segment_length
-        self._framer.header_digest = self._writer.header_digest = parameters.header_digest
-        self._framer.data_digest = parameters.data_digest
+        self.framer.max_segment_length = parameters.max_recv_data_segment_length
+        self.framer.header_digest = self._writer.header_digest = parameters.header_digest
+        self.framer.data_digest = parameters.data_digest
         self._writer.data_digest = digest if parameters.data_digest else None
         self._writer.limit_lengths(
             parameters.max_send_data_segment_length, parameters.max_burst_length
@@ -364,7 +364,7 @@ class TargetConnection:
 
     def _read_command(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         opcode, flags, _, lun, itt, expected_length, cmd_sn, exp_stat_sn, cdb = _unpack_command(
-            self._framer.memory, position
+            self.framer.memory, position
         )
         if self._ping_ttt != RESERVED_TAG and self._acknowledges_ping(exp_stat_sn):
             self._ping_answered()
@@ -422,7 +422,7 @@ class TargetConnection:
 
     def _read_data_out(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         _, flags, lengths, _, itt, ttt, _, data_sn, offset = _unpack_data_out(
-            self._framer.memory, position
+            self.framer.memory, position
         )
         length = data_segment_length(lengths)
         command = self.session.commands.get(itt)
@@ -522,7 +522,7 @@ class TargetConnection:
     # Task management, NOP, text, logout
 
     def _read_task_management(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        request = TaskManagementRequest.unpack(self._framer.memory, position)
+        request = TaskManagementRequest.unpack(self.framer.memory, position)
         queue = self.session.queue
         if not (
             queue and request.opcode & IMMEDIATE and (request.flags & 0x7F) in ABORTS_TASK_SETS
@@ -545,7 +545,7 @@ class TargetConnection:
         self._management.respond(request, response)
 
     def _read_nop_out(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        request = NopOut.unpack(self._framer.memory, position)
+        request = NopOut.unpack(self.framer.memory, position)
         if not self._intact(data, position):
             return
         if request.itt != RESERVED_TAG:
@@ -589,7 +589,7 @@ class TargetConnection:
         return True
 
     def _read_text(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        request = TextRequest.unpack(self._framer.memory, position)
+        request = TextRequest.unpack(self.framer.memory, position)
         if self._intact(data, position):
             copy = Request(self.cid, request, self._header_at(position), bytes(data or b""))
             self._enqueue(request.opcode, request.cmd_sn, copy)
@@ -607,7 +607,7 @@ class TargetConnection:
             self._writer.reject(error.reason, header, str(error))
 
     def _read_logout(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        request = LogoutRequest.unpack(self._framer.memory, position)
+        request = LogoutRequest.unpack(self.framer.memory, position)
         self._enqueue(request.opcode, request.cmd_sn, Request(self.cid, request))
 
     def _log_out(self, request: LogoutRequest) -> None:

@@ -87,7 +87,7 @@ async def run_later(lu: LogicalUnit, task: Task, row: CommandRow, faults: list[F
     await lu.tasks.wait_for_room(task, row.dirty_bytes(lu, task))
     check_state(lu, task, row)  # the state may have changed meanwhile
     for fault in faults:
-        fault.fail(decode_extent(task.cdb)[0], lu.block_size)
+        fault.fail(lu.name, decode_extent(task.cdb)[0], lu.block_size)
     outcome = row.handler(lu, task)
     return outcome if isinstance(outcome, Result) else await run_in_slot(lu, task, row, outcome)
 

@@ -309,7 +309,7 @@ class _Side(Task):
         self._set_range(offset, length)
         lba, blocks = decode_extent(self.cdb)
         return (
-            bool(lu.faults)
+            bool(lu.faults.active)
             or lu.ranges.conflicts(lba, lba + blocks, self.row.writes)
             or lu.tasks.is_blocked(self)
             or not lu.tasks.slots.of(self.cdb).has_room()

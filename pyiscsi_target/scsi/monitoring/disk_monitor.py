@@ -5,7 +5,7 @@ from math import inf
 from time import monotonic, time
 
 from ...log import log_bug_once, log_event, never_raises
-from ...storage.base import FileTooLarge, NoThread, StorageError, StorageFault
+from ...storage.base import FileTooLarge, InjectedError, NoThread, StorageError, StorageFault
 from ..reservations import Request, ServiceAction, State
 from ..settings import DiskSettings
 from ..task import Nexus
@@ -127,6 +127,8 @@ class DiskMonitor:
         else:
             self._statistics.read_errors += 1
         log_event(logger, logging.ERROR, "disk_error", disk=self._name, reason=error)
+        if isinstance(error, InjectedError):  # its alert ends with the fault
+            return
         if error.fault is StorageFault.OUT_OF_SPACE and not error.is_permanent:
             self.last_out_of_space = str(error), time()
             self.is_file_too_large = isinstance(error, FileTooLarge)

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from ...storage.base import StorageError, StorageFault
+from ...storage.base import InjectedError, StorageFault
 from ..sense import StatusError
 from ..task import Status, Task
 from .slow_path import Reason
@@ -28,7 +28,12 @@ class Fault:
     initiator: str | None = None  # None: all initiators
     lbas: range | None = None  # only commands that address one of these blocks
     every: int = 1  # only every nth matching command, starting with the nth
+    number: int = 0  # as `fault list` shows it
     seen: int = field(default=0, init=False)
+    failed_disks: set[str] = field(default_factory=set, init=False)  # with a storage error
+
+    def count_commands(self) -> int:
+        return self.seen // self.every
 
     def happens_to(self, task: Task, command: CommandKey, lba: int, blocks: int) -> bool:
         """Count the command if it matches, and return whether the fault applies to it."""
@@ -39,44 +44,45 @@ class Fault:
         self.seen += 1
         return self.seen % self.every == 0
 
-    def fail(self, lba: int, block_size: int) -> None:
+    def fail(self, disk: str, lba: int, block_size: int) -> None:
         """Raise the error, if there is one. `lba` is the first block of the command."""
         if isinstance(self.error, Status):
             raise StatusError(self.error)
         if self.error is not None:
             first = max(lba, self.lbas.start) if self.lbas else lba
-            raise StorageError(self.error, "injected fault", first * block_size)
+            self.failed_disks.add(disk)
+            raise InjectedError(self.error, "injected fault", first * block_size)
 
 
 class Faults:
     """The active faults of a disk. Each one requires the slow path."""
 
-    __slots__ = ("_active", "_tasks")
+    __slots__ = ("_tasks", "active")
 
     def __init__(self, tasks: TaskSet) -> None:
-        self._active: list[Fault] = []
+        self.active: list[Fault] = []
         self._tasks = tasks
 
-    def __bool__(self) -> bool:
-        return bool(self._active)
-
     def add(self, fault: Fault) -> None:
-        self._active.append(fault)
+        self.active.append(fault)
         self._tasks.slow_path.require(Reason.FAULT, fault)
 
     def remove(self, fault: Fault) -> None:
         """Remove a fault, and resume the commands that it delays."""
-        self._active.remove(fault)
+        self.active.remove(fault)
         self._tasks.slow_path.release(Reason.FAULT, fault)
         self._tasks.wake()
 
     def of(self, task: Task, command: CommandKey, lba: int, blocks: int) -> list[Fault]:
         """Return the faults that apply to a command."""
-        return [fault for fault in self._active if fault.happens_to(task, command, lba, blocks)]
+        faults = [fault for fault in self.active if fault.happens_to(task, command, lba, blocks)]
+        if faults:
+            task.nexus.faulted_tags.add(task.tag)
+        return faults
 
     async def delay(self, task: Task, fault: Fault) -> None:
         """Wait until the latency has passed, the fault is removed or the task is aborted."""
         with suppress(TimeoutError):
             async with asyncio.timeout(fault.latency_s):
-                while fault in self._active and not task.aborted:
+                while fault in self.active and not task.aborted:
                     await self._tasks.wait_for_change(task)

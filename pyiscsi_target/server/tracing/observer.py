@@ -239,6 +239,7 @@ class ConnectionObserver(Observer):
             status,
             sense,
             data_in_length,
+            self.nexus is not None and command.itt in self.nexus.faulted_tags,
         )
         if has_failed(status) and not self._source.is_validator:
             self._failures.add_command(record)

@@ -57,6 +57,7 @@ class CommandRecord:
     status: int | None  # None if it was aborted without a response
     sense: bytes
     data_in_length: int
+    is_faulted: bool = False  # an injected fault has delayed or failed it
 
 
 @dataclass(slots=True)

@@ -266,3 +266,19 @@ def test_any_command_can_be_decoded(cdb, lun, parameters, status, sense):
     source = Source("192.0.2.1:1")
     record = CommandRecord(source, 0, None, 1, lun, None, cdb, 0, parameters, status, sense, 0)
     assert cdb.hex().startswith(describe_record(record)["cdb"])
+
+
+@pytest.mark.parametrize("options", [{"latency": "1ms"}, {"error": "busy"}])
+async def test_command_that_a_fault_has_affected_is_marked(live, options):
+    node = await live.log_in()
+    await write(node)
+    async with tracing(live, all=True) as trace:
+        live.app.faults.add({**options, "every": 2})
+        for _ in range(3):
+            await write(node)
+        await node.command(inquiry(255), read_bytes=255)
+        await trace.read_until(request="INQUIRY")
+    marks = [record["details"].get("injected_fault") for record in trace.records]
+    assert marks == [None, True, None, None]
+    (session,) = live.app.connections.sessions.by_tsih.values()
+    assert not session.nexus.faulted_tags

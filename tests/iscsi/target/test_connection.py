@@ -300,7 +300,7 @@ class TestDelivery:
         assert session(cut, keys) == session(whole, keys)
         assert cut.target.disk.content == whole.target.disk.content
         assert cut.closed
-        assert len(cut.target.connection._framer.memory) == 0
+        assert len(cut.target.connection.framer.memory) == 0
 
     @pytest.mark.slow
     @given(st.lists(st.integers(0, 20000), max_size=12), st.booleans())
@@ -345,7 +345,7 @@ class TestTwoInitiators:
         disk, pool = Disk(), BufferPool(512 * 1024, keep=1)
         peers = EnginePeer(Target(disk=disk)), EnginePeer(Target(disk=disk))
         for peer in peers:
-            peer.target.connection._framer._pool = pool
+            peer.target.connection.framer._pool = pool
             peer.log_in()
         return peers
 

@@ -73,7 +73,7 @@ class WatchedPeer(EnginePeer):
     def _check_bounds(self):
         connection = self.target.connection
         assert len(connection._writer.window.early) < DEPTH
-        assert len(connection._framer.memory) <= 1 << 20
+        assert len(connection.framer.memory) <= 1 << 20
 
 
 PHASES = pytest.mark.parametrize("phase", ["nothing", "login", "discovery", "full feature"])
@@ -190,4 +190,4 @@ class TestBounds:
         ping = frame(immediate(NopOut(itt=RESERVED_TAG, cmd_sn=1)))
         for _ in range(20):
             assert peer.send_bytes(ping * 1000) == []
-        assert len(peer.target.connection._framer.memory) == 0
+        assert len(peer.target.connection.framer.memory) == 0

@@ -342,10 +342,10 @@ async def test_the_last_pdu_before_a_close_does_not_wait_for_a_turn(tmp_path, mo
 async def test_a_frozen_connection_takes_no_turn_until_it_thaws(tmp_path, monkeypatch):
     async with scanning(tmp_path) as (scan, other):
         async with waiting_write(scan, monkeypatch) as tag:
-            plug_in = scan.live.app.connections.freeze(INITIATOR)
+            scan.live.app.faults.add({"freeze": True, "initiator": INITIATOR})
         for _ in range(2 * READS):  # each takes at least a round
             assert await first_block(other) == bytes(BLOCK)
-        plug_in()
+        scan.live.app.faults.clear()
         assert (await scan.peer.finish(tag)).status == Status.GOOD
 
 

@@ -8,11 +8,12 @@ from functools import partial
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
 from ....server.running_config import RunningConfig
-from ....storage.base import THREADS_PER_STORE
+from ....storage.base import THREADS_PER_STORE, StorageFault
 from ....storage.schemes import is_in_ceph
 from ....util import shell
 from ....util.remedy import Remedy
 from ....util.restart_command import restart_command
+from ...control.command_line import command_line
 from .alert import TRANSIENT_S, Alert
 from .lost_files import lost_file_alert
 from .reservations import ReservationAlerts
@@ -54,6 +55,7 @@ class DiskAlerts:
         space = [*self._space(disk)]
         yield from self._io_errors(disk, is_full=any(alert.kind == "disk_full" for alert in space))
         yield from space
+        yield from self._injected_errors(disk)
         yield from self._unreserved_writers(disk)
         yield from self._reservations.of(disk)
 
@@ -173,6 +175,19 @@ class DiskAlerts:
         else:
             return
         yield Alert("disk_errors", f"{text}: {reason}.", remedy, action, disk=disk.name, harm=harm)
+
+    def _injected_errors(self, disk: ServedDisk) -> Iterator[Alert]:
+        for fault in disk.unit.faults.active:
+            if disk.name in fault.failed_disks:
+                is_full = fault.error is StorageFault.OUT_OF_SPACE
+                yield Alert(
+                    "disk_full" if is_full else "disk_errors",
+                    f'Injected fault {fault.number} makes commands to disk "{disk.name}" fail.',
+                    "To clear it, run:",
+                    command_line("fault", "clear", self._config_file, str(fault.number)),
+                    disk=disk.name,
+                    harm="an injected fault makes writes fail" if is_full else None,
+                )
 
     def _failure_for_space(self, disk: ServedDisk) -> str | None:
         """Return the error of a recent write that lacked space, unless space has been freed since.

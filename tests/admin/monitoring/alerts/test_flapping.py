@@ -240,9 +240,10 @@ async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
         for is_cut in (True, False, False, False):
             assert not live.app.status.alerts.find()
             peer = await live.log_in()
-            plug_in = live.app.connections.freeze(INITIATOR) if is_cut else lambda: None
+            if is_cut:
+                live.app.faults.add({"freeze": True, "initiator": INITIATOR})
             await live.until(lambda: not live.app.connections.sessions.by_tsih)
-            plug_in()
+            live.app.faults.clear()
             await peer.wait_closed()
         (alert,) = live.app.status.alerts.find()
         assert (alert.kind, alert.initiator) == ("host_unsteady", INITIATOR)
