@@ -6,6 +6,7 @@ import msvcrt
 import os
 import stat
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from ctypes import wintypes
@@ -25,6 +26,7 @@ _CANNOT_PUNCH = _NOT_SUPPORTED | {ERROR_FILE_SYSTEM_LIMITATION, _ERROR_USER_MAPP
 # A file system that cannot flush directories may report only a general failure.
 _DIRECTORY_FLUSH_ERRORS = DRIVE_ERRORS.keys() - {ERROR_GEN_FAILURE}
 _ERROR_SHARING_VIOLATION, _ERROR_HANDLE_EOF, _ERROR_MORE_DATA, _ERROR_IO_PENDING = 32, 38, 234, 997
+_STATUS_SUCCESS = 0
 _GENERIC_READ, _GENERIC_WRITE, _FILE_ADD_FILE = 0x8000_0000, 0x4000_0000, 0x2
 _FILE_SHARE_NONE, _FILE_SHARE_READ_WRITE, _FILE_SHARE_ALL = 0, 3, 7
 _CREATE_NEW, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 3, 4
@@ -52,8 +54,8 @@ STORED_ELSEWHERE = (
 
 class _Overlapped(ctypes.Structure):
     _fields_ = (
-        ("Internal", ctypes.c_void_p),
-        ("InternalHigh", ctypes.c_void_p),
+        ("Internal", ctypes.c_size_t),  # the status
+        ("InternalHigh", ctypes.c_size_t),  # the number of bytes transferred
         ("Offset", DWORD),
         ("OffsetHigh", DWORD),
         ("hEvent", HANDLE),
@@ -117,19 +119,34 @@ def _at(offset_bytes: int) -> _Overlapped:
     return _Overlapped(Offset=offset_bytes & 0xFFFF_FFFF, OffsetHigh=offset_bytes >> 32)
 
 
+class _Event:
+    """An event that an overlapped call resets when it starts, and sets when it completes."""
+
+    def __init__(self) -> None:
+        self.handle: int = _create_event(None, True, False, None)
+        if not self.handle:
+            raise _last_error()
+
+    def __del__(self, close: Any = _close) -> None:  # at exit, the module's names may be gone
+        close(self.handle)
+
+
+_unused = threading.local()  # has the thread's `event` between its calls
+
+
 def _wait_for(function: Any, handle: int, *arguments: object, at: _Overlapped) -> tuple[int, int]:
     """Make a call on a synchronous or overlapped handle. Returns its error code and byte count."""
-    count = DWORD()
-    at.hEvent = _create_event(None, True, False, None)
-    if not at.hEvent:
-        raise _last_error()
-    try:
-        code = 0 if function(handle, *arguments, None, at) else ctypes.get_last_error()
-        if code in (0, _ERROR_IO_PENDING, _ERROR_MORE_DATA):
-            code = 0 if _result(handle, at, count, True) else ctypes.get_last_error()
-        return code, count.value
-    finally:
-        _close(at.hEvent)
+    # After an exception such as KeyboardInterrupt, the event is not reused, because the abandoned
+    # call could set it during a later one.
+    event = vars(_unused).pop("event", None) or _Event()
+    at.hEvent = event.handle
+    code = 0 if function(handle, *arguments, None, at) else ctypes.get_last_error()
+    if code in (0, _ERROR_IO_PENDING) and at.Internal == _STATUS_SUCCESS:
+        code = 0  # waiting would release the interpreter lock again
+    elif code in (0, _ERROR_IO_PENDING, _ERROR_MORE_DATA):
+        code = 0 if _result(handle, at, DWORD(), True) else ctypes.get_last_error()
+    _unused.event = event
+    return code, at.InternalHigh
 
 
 # Opening and locking

@@ -80,6 +80,53 @@ with patch.object(blocking.services, "service_state", side_effect=OSError(0, "de
     assert "denied" in with_service("VSS")
 """
 
+EVENTS = """
+import gc, os, sys, threading
+from unittest.mock import patch
+from pyiscsi_target.windows import files
+
+file = files.OverlappedFile(os.open(sys.argv[1], os.O_RDWR | os.O_CREAT), writable=True)
+data = memoryview(bytearray(8))
+
+def transfer():
+    assert file.write(b"abc", 0) == 3
+    assert file.read(data, 1) == 2 and data[:2] == b"bc"
+
+def pending(handle, count, at):
+    at.Internal = 0x103  # STATUS_PENDING
+    return True
+
+with (
+    patch.object(files, "_create_event", wraps=files._create_event) as create,
+    patch.object(files, "_result", wraps=files._result) as wait,
+):
+    for _ in range(3):
+        transfer()
+    assert create.call_count == 1
+    assert file.read(data, 3) == 0
+    thread = threading.Thread(target=transfer)
+    thread.start()
+    thread.join()
+    assert create.call_count == 2
+    assert sum(isinstance(one, files._Event) for one in gc.get_objects()) == 1
+
+    def completed(handle, count, at):
+        at.InternalHigh = 5
+        return True
+
+    wait.reset_mock()
+    assert files._wait_for(completed, 0, at=files._at(0)) == (0, 5)
+    assert not wait.called
+    wait.side_effect = KeyboardInterrupt
+    try:
+        files._wait_for(pending, 0, at=files._at(0))
+    except KeyboardInterrupt:
+        wait.side_effect = None
+    assert wait.called
+    transfer()
+    assert create.call_count == 3
+"""
+
 
 async def run_model(portal, model, image, commands):
     """Check the whole range, and then run commands, first concurrently and then one at a time."""
@@ -111,6 +158,11 @@ def test_both_routes_return_current_writes_even_after_a_kill(windows, tmp_path, 
             server.kill()
         assert {call[1] for call in server.matches(r"(\w+) on the event loop")} == inline_calls
         assert bool(server.matches("a batch has run")) == (route == "auto")
+
+
+def test_threads_reuse_their_events_and_wait_only_for_pending_calls(windows, tmp_path):
+    done = run_inside(windows, "-c", EVENTS, windows.path(tmp_path / "disk.img"))
+    assert (done.returncode, done.stdout) == (0, "")
 
 
 def test_shares_slow_files_and_the_shadow_copy_service_are_detected(windows, tmp_path):
