@@ -6,6 +6,7 @@ does, which shows whether other disks are affected (`bench`, `tests.hostile`).
 """
 
 import time
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 
 from .base import BackingStore, Buffer, Extent, OpenFile, RouteInUse, StorageError, StorageFault
@@ -104,7 +105,32 @@ def filtered(path: str, open_inner: Callable[[str], BackingStore]) -> BackingSto
     return open_inner(path)
 
 
-class DelayStore(FilterStore):
+class _FaultyStore(FilterStore):
+    """Calls `_inject` once before each read and write, none of which completes inline."""
+
+    @abstractmethod
+    async def _inject(self, operation: str, offset_bytes: int) -> None: ...
+
+    def read_now(self, offset_bytes: int, into: memoryview) -> bool:
+        return False
+
+    async def read(self, offset_bytes: int, into: memoryview) -> None:
+        await self._inject("read", offset_bytes)
+        if not self.inner.read_now(offset_bytes, into):
+            await self.inner.read(offset_bytes, into)
+
+    def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+        return False
+
+    async def write(
+        self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
+    ) -> None:
+        await self._inject("write", offset_bytes)
+        if durable or not self.inner.write_now(offset_bytes, data):
+            await self.inner.write(offset_bytes, data, durable=durable)
+
+
+class DelayStore(_FaultyStore):
     """A disk that blocks for `delay_s` in every read and write.
 
     It sleeps in dedicated threads, like the calls to a hung disk, so the number of concurrent
@@ -123,60 +149,24 @@ class DelayStore(FilterStore):
         self._sleep = sleep
         self._workers = Workers(name)
 
-    def read_now(self, offset_bytes: int, into: memoryview) -> bool:
-        return False
-
-    async def read(self, offset_bytes: int, into: memoryview) -> None:
+    async def _inject(self, operation: str, offset_bytes: int) -> None:
         await self._workers.run(self._sleep, self._delay_s)
-        if not self.inner.read_now(offset_bytes, into):
-            await self.inner.read(offset_bytes, into)
-
-    def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        return False
-
-    async def write(
-        self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
-    ) -> None:
-        await self._workers.run(self._sleep, self._delay_s)
-        if durable or not self.inner.write_now(offset_bytes, data):
-            await self.inner.write(offset_bytes, data, durable=durable)
 
     async def close(self) -> None:
         await self._workers.close()
         await self.inner.close()
 
 
-class ErrorStore(FilterStore):
-    """A disk on which every `period`th read or write fails, and changes nothing.
-
-    `read_now` and `write_now` always return False, so that each operation is counted once.
-    """
+class ErrorStore(_FaultyStore):
+    """A disk on which every `period`th read or write fails, and changes nothing."""
 
     def __init__(self, inner: BackingStore, period: int) -> None:
         super().__init__(inner)
         self._period = period
         self._seen = 0
 
-    def _check(self, operation: str, offset_bytes: int) -> None:
+    async def _inject(self, operation: str, offset_bytes: int) -> None:
         self._seen += 1
         if self._seen % self._period == 0:
             message = f"{operation} at byte {offset_bytes}: MEDIUM (injected)"
             raise StorageError(StorageFault.MEDIUM, message, offset_bytes)
-
-    def read_now(self, offset_bytes: int, into: memoryview) -> bool:
-        return False
-
-    async def read(self, offset_bytes: int, into: memoryview) -> None:
-        self._check("read", offset_bytes)
-        if not self.inner.read_now(offset_bytes, into):
-            await self.inner.read(offset_bytes, into)
-
-    def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        return False
-
-    async def write(
-        self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
-    ) -> None:
-        self._check("write", offset_bytes)
-        if durable or not self.inner.write_now(offset_bytes, data):
-            await self.inner.write(offset_bytes, data, durable=durable)
