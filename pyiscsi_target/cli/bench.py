@@ -12,7 +12,7 @@ import click
 from rich.console import Console
 from rich.live import Live
 
-from ..admin.actions.targets.own_target import find_access
+from ..admin.actions.targets.own_target import find_access, slowdowns
 from ..admin.actions.targets.validation_events import announced_connections
 from ..client import ClientError, Credentials, Initiator, LoginRefused, TargetUrl
 from ..client.initiator import DEFAULT_NAME
@@ -132,8 +132,11 @@ def bench(
     if isinstance(urls, Path):
         if allow_writes and lun is None:
             raise click.UsageError("--allow-writes destroys a disk's data; specify it with --lun")
-        state_dir = load_config(urls).server.state_dir
+        config = load_config(urls)
+        state_dir = config.server.state_dir
         access = find_access(urls, target, [login_name], may_rename=name is None)
+        for cause in slowdowns(config, access, lun):
+            inform(logging.WARNING, f"{access.url}: {cause}, which distorts the results")
         urls = [access.url]
         login_name = access.names[0]
         credentials = credentials or access.credentials

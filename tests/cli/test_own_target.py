@@ -2,14 +2,17 @@
 
 import asyncio
 import json
+import re
 from functools import partial
 from ipaddress import ip_interface
+from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.admin.actions.targets import own_target
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.offline_lock import holding
+from pyiscsi_target.load_generator.probe import NotMeasured
 from pyiscsi_target.server import local_addresses
 from pyiscsi_target.server.access.acl import Source
 from pyiscsi_target.validate import CHECKS, node_names, validate
@@ -163,3 +166,28 @@ def test_every_local_address_is_tried(tmp_path, monkeypatch):
     config_of(tmp_path, targets={TARGET: {"initiators": ["198.51.100.0/24"]}})
     access = own_target.find_access(tmp_path / "config.toml", None, NODES, may_rename=True)
     assert access.url.portal.host == "198.51.100.1"
+
+
+@pytest.mark.parametrize(
+    ("rule", "fault", "lun", "expected"),
+    [
+        ({}, {"disk": "slow"}, None, []),
+        ({}, {"initiator": NODES[1]}, 0, []),
+        ({}, {}, 0, ['injected fault 1 applies to disk "fast"']),
+        ({}, {"disk": "fast"}, 1, ['a rate limit applies to disk "slow"']),
+        ({"max_iops": 9}, {"disk": "slow"}, None, ['a rate limit applies to disk "fast"']),
+    ],
+)
+async def test_bench_warns_of_faults_and_limits_on_its_disk(
+    tmp_path, monkeypatch, rule, fault, lun, expected
+):
+    monkeypatch.setattr("pyiscsi_target.cli.bench.probe", Mock(side_effect=NotMeasured("stop")))
+    ram = {"path": "ram:", "size": "1 MiB"}
+    disks = {"fast": ram, "slow": {**ram, "max_throughput": "1 MiB/s"}}
+    rule = {"name": NODES[0], **rule}
+    targets = {TARGET: {"luns": {"0": "fast", "1": "slow"}, "initiators": [rule]}}
+    async with serving(config_of(tmp_path, disks=disks, targets=targets), tmp_path) as live:
+        live.app.faults.add({"latency": "1ms", **fault})
+        options = () if lun is None else ("--lun", lun)
+        output = await fails("bench", tmp_path / "config.toml", *options, status=1)
+    assert re.findall(r": ([^:]*), which distorts", output) == expected

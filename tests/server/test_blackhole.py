@@ -2,6 +2,7 @@
 
 import pytest
 
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.server import blackhole
 from tests.support.protocol.peer import INITIATOR
@@ -91,3 +92,15 @@ async def test_freeze_counts_commands_after_one_that_was_partly_received(tmp_pat
         await node.send(write[100:] + node.scsi(read_16(0, 1), read_bytes=512)[1])
         await other.command(read_16(0, 1), read_bytes=512)
         assert live.app.faults.report()[0]["commands"] == 2
+
+
+async def test_alert_about_a_frozen_initiator_names_the_fault(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        lost = [
+            Alert("redundancy_lost", "Lost.", "", initiator=name) for name in (INITIATOR, OTHER)
+        ]
+        live.app.alerts.add(lambda config_file: lost)
+        live.app.faults.add({"latency": "1ms", "initiator": OTHER})
+        live.app.faults.add(FREEZE)
+        texts = [alert.text for alert in live.app.alerts.find()]
+        assert texts == ["Lost. Injected fault 2 freezes this initiator.", "Lost."]

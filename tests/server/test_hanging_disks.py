@@ -297,7 +297,7 @@ async def test_hung_disk_is_logged_and_raises_an_alert(tmp_path, monkeypatch):
             tag = await begin_write(peer, store, b"o" * BLOCK)
             await live.until(lambda: bool(live.events("disk_hangs")))
             assert [event["disk"] for event in live.events("disk_hangs")] == ["hanging"]
-            alerts = ActiveAlerts(live.app.running, live.app._disks).find()
+            alerts = ActiveAlerts(live.app.running, live.app._disks, live.app.faults).find()
             assert [(one.kind, one.disk) for one in alerts] == [("disk_hangs", "hanging")]
             await live.until(lambda: checked == {"working"})
             checked.clear()

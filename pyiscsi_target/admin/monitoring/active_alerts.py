@@ -1,10 +1,12 @@
 """Builds the single list of alerts that `status`, the web UI, the metrics and the log share."""
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...server.running_config import RunningConfig
+from ..handlers.faults import ActiveFaults
 from .alerts.alert import KINDS, Alert
 from .alerts.disks import DiskAlerts
 from .alerts.lost_disks import LostDisks
@@ -25,7 +27,8 @@ _ORDER = {kind: index for index, kind in enumerate(KINDS)}
 class ActiveAlerts:
     """Detects the server's alerts."""
 
-    def __init__(self, running: RunningConfig, disks: ServedDisks) -> None:
+    def __init__(self, running: RunningConfig, disks: ServedDisks, faults: ActiveFaults) -> None:
+        self._faults = faults
         self._disks = disks
         self.config_file = running.config.source.argument
         self._of_disks = DiskAlerts(running, self.config_file)
@@ -52,6 +55,11 @@ class ActiveAlerts:
             source_alert for source in self._sources for source_alert in source(self.config_file)
         ]
         found = with_rescue_first(found, self.config_file)
+        freezes = self._faults.freezes()
+        for index, alert in enumerate(found):
+            if (number := freezes.get(alert.initiator)) is not None:
+                text = f"{alert.text} Injected fault {number} freezes this initiator."
+                found[index] = replace(alert, text=text)
         return sorted(found, key=lambda alert: _ORDER[alert.kind])
 
     def harm(self, disk: ServedDisk) -> str | None:

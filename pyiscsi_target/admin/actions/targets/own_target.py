@@ -47,6 +47,23 @@ class TargetAccess:
         return tuple(itertools.islice(itertools.cycle(self.names), node_count))
 
 
+def slowdowns(config: Config, access: TargetAccess, lun: int | None) -> Iterator[str]:
+    """Yield the rate limit and the injected faults that apply to a LUN, or to the first disk."""
+    host, name = source_address_for(access.url.portal), access.names[0]
+    source = Source(host, would_be_own_user(host))
+    rule = ConfiguredTargets(config).rule_for(access.url.target, name, source)
+    if rule is None or (status := current_status(config)) is None:
+        return
+    luns = sorted(config.targets[access.url.target].luns_of(rule).items())
+    disks = [disk for at, disk in luns if lun in (None, at) and not config.disks[disk].cdrom]
+    for disk in disks[:1]:
+        if rule.has_rate_limit or config.disks[disk].max_iops or config.disks[disk].max_throughput:
+            yield f'a rate limit applies to disk "{disk}"'
+        for fault in status["faults"]:
+            if fault.get("disk", disk) == disk and fault.get("initiator", name) == name:
+                yield f'injected fault {fault["fault"]} applies to disk "{disk}"'
+
+
 def find_access(
     file: Path,
     wanted: str | None,
