@@ -111,6 +111,18 @@ def map_disk(
     return lun
 
 
+def _report_targets(context: ActionContext, config: Config, disk: str, new: str) -> None:
+    """Say where the disk already is. That is no error, because each node may have a target."""
+    for name, target in config.targets.items():
+        if name != new and disk in target.disks:
+            sessions = [found for found in context.sessions(config) if found["target"] == name]
+            text = f'Disk "{disk}" is also on target {name}'
+            if users := sorted(disk_users(config, sessions).get(disk, ())):
+                context.inform(logging.WARNING, f"{text}, where it is in use by {listed(users)}.")
+            else:
+                context.inform(logging.INFO, f"{text}.")
+
+
 class MapDisk(Action):
     """Map DISK, given by name or by image file, to a target. It must be in the config already.
 
@@ -133,6 +145,7 @@ class MapDisk(Action):
             disk = require_disk(edit.config, context.file, self.disk)
             target = require_target(edit.config, context.file, self.target)
             lun = map_disk(context, edit, target, disk, self.lun)
+            _report_targets(context, edit.config, disk, target)
             outcome = apply_edit(
                 context, edit, f'Mapped disk "{disk}" to target {target} as LUN {lun}.'
             )

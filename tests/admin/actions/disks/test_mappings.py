@@ -269,3 +269,18 @@ async def test_pending_edit_does_not_hide_that_a_reserved_disk_is_volatile(tmp_p
         await reserve_and_leave(live)
         file.write_text(file.read_text().replace("ram:", "b.img"))
         assert await error_kind(file, "disk", "detach", "b") == "in_use"
+
+
+async def test_map_reports_the_other_targets_of_the_disk_and_their_users(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        await change(file, "target", "add", OTHER, "--allow", NODE2)
+        idle = await change(file, "disk", "map", "a", "--target", OTHER)
+        assert f'Disk "a" is also on target {TARGET}.' in idle["messages"]
+        assert not idle["warnings"]
+        async with connect(live), connect(live, OTHER, NODE2):
+            for options in (["--dry-run"], []):
+                used = await change(file, "disk", "map", "b", "--target", OTHER, *options)
+                assert used["warnings"] == [
+                    f'Disk "b" is also on target {TARGET}, where it is in use by {NODE1}.'
+                ]
