@@ -63,6 +63,10 @@ def _write_protected(lu: LogicalUnit) -> bool:
 # --- MODE SENSE ---
 
 
+def reads_caching_page(cdb: bytes) -> bool:
+    return cdb[2] & ALL_PAGES == CACHING_KEY[0]
+
+
 def _requested_pages(page_code: int, subpage: int) -> list[ModePage]:
     """Return the pages that PAGE CODE and SUBPAGE CODE select, in ascending order (SPC-5)."""
     if page_code == ALL_PAGES and subpage not in (0, ALL_SUBPAGES):

@@ -53,6 +53,7 @@ _ALWAYS, _READS, _WRITES, _CONTROLS = Access.ALWAYS, Access.READS, Access.WRITES
 _REPLACE_LOST = ServiceAction.REPLACE_LOST_RESERVATION
 # SPC-4 rejects MODE SENSE while reservations are lost. A Windows node that starts then would assume
 # that there is no write cache, and send neither flushes nor FUA until it restarts (DiskStartFdo).
+# For the same reason, no reservation forbids reading the caching page.
 _MODE_SENSE_FLAGS = WITHOUT_MEDIUM | WHILE_LOST
 
 
@@ -81,7 +82,8 @@ _SPC: tuple[CommandRow, ...] = (
     CommandRow("17 00 0000 00 00",               "RELEASE(6)",
                reservations.release, Access.RELEASE, WITHOUT_MEDIUM),
     CommandRow("1A 08 FF FF FF 00",              "MODE SENSE(6)",
-               mode.mode_sense_6, _READS, _MODE_SENSE_FLAGS),
+               mode.mode_sense_6, _READS, _MODE_SENSE_FLAGS,
+               never_conflicts=mode.reads_caching_page),
     CommandRow("1B 01 00 0F F7 00",              "START STOP UNIT",
                primary.start_stop_unit, _CONTROLS, WITHOUT_MEDIUM,
                never_conflicts=lambda cdb: (cdb[4] & 0xF1) == 0x01),  # START=1, POWER CONDITION=0
@@ -101,7 +103,8 @@ _SPC: tuple[CommandRow, ...] = (
     CommandRow("57 00 0000000000 0000 00",       "RELEASE(10)",
                reservations.release, Access.RELEASE, WITHOUT_MEDIUM),
     CommandRow("5A 18 FF FF 000000 FFFF 00",     "MODE SENSE(10)",
-               mode.mode_sense_10, _READS, _MODE_SENSE_FLAGS),
+               mode.mode_sense_10, _READS, _MODE_SENSE_FLAGS,
+               never_conflicts=mode.reads_caching_page),
     CommandRow("5E 00 0000000000 FFFF 00",       "PERSISTENT RESERVE IN, READ KEYS",
                reservations.read_keys, Access.PERSISTENT, WITHOUT_MEDIUM),
     CommandRow("5E 01 0000000000 FFFF 00",       "PERSISTENT RESERVE IN, READ RESERVATION",

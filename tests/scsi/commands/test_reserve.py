@@ -49,6 +49,11 @@ ACCESS = (
     ("PRE-FETCH(10)", "34 00 00000000 00 0001", False, True, False),
     ("GET LBA STATUS", "9e12 0000000000000000 000000ff", False, True, False),
     ("MODE SENSE(6)", "1a 00 3f 00 ff", False, True, False),
+    ("MODE SENSE(6), control page", "1a 00 0a 00 ff", False, True, False),
+    ("MODE SENSE(10), control page", "5a 00 0a 00 000000 00ff", False, True, False),
+    # A deviation, because a host that cannot read this page never flushes
+    ("MODE SENSE(6), caching page", "1a 00 08 00 ff", True, True, True),
+    ("MODE SENSE(10), changeable caching page", "5a 00 48 00 000000 00ff", True, True, True),
     ("RECEIVE DIAGNOSTIC RESULTS", "1c 01 00 00ff", False, True, False),
     ("WRITE(10)", "2a 00 00000000 00 0000", False, False, False),
     ("WRITE(16)", "8a 00 0000000000000000 00000000", False, False, False),
