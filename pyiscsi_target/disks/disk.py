@@ -346,7 +346,7 @@ class ServedDisk:
 
         Call this before the image is changed.
         """
-        return await FixedSpace.of(self.backend, self.unit.store, reserves)
+        return await FixedSpace.of(self.backend, self.unit, reserves)
 
     def _note_size(self) -> None:
         """Update the configured size in memory. The resize command updates the config file."""
@@ -484,7 +484,8 @@ class ServedDisk:
             await run_in_thread(partial(self.backend.keep_locked, self.unit.store, locks))
             await self.tracker.suspend(keeps_content=keeps_content)
             async with self._closing(self.unit.store):
-                await self.unit.store.close()
+                with self.unit.reporting_failed_flush():
+                    await self.unit.store.close()
             await self._unlock_copies()
             await run_in_thread(partial(change, locks))
         finally:
@@ -630,7 +631,7 @@ class ServedDisk:
                 is_intact = False
             if is_intact and not hosts.has_failed:
                 hosts.drop_writers(writers)
-            elif writers:
+            else:
                 self.lose_writes()
             await self._unlock_copies()
 

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from ..log import log_event
+from ..scsi.logical_unit import LogicalUnit
 from ..storage.base import BackingStore, StorageError
 from ..storage.file.allocation import space_used
 from ..storage.file.errors import mapped_errors
@@ -35,22 +36,22 @@ _log = logging.getLogger(__name__)
 class FixedSpace:
     """Keeps one disk's image allocated during one operation. Does nothing unless it is fixed."""
 
-    def __init__(self, name: str, plan: SpacePlan | None, start_bytes: int) -> None:
-        self._name = name
+    def __init__(self, unit: LogicalUnit, plan: SpacePlan | None, start_bytes: int) -> None:
+        self._unit = unit
         self._plan = plan  # None if the disk is not fixed
         self._start_bytes = start_bytes  # the disk's size before the operation
 
     @classmethod
     async def of(
-        cls, backend: Backend, store: BackingStore, reserves: Reserves | None = None
+        cls, backend: Backend, unit: LogicalUnit, reserves: Reserves | None = None
     ) -> FixedSpace:
         """Create a `FixedSpace` for a disk, before an operation changes its image."""
-        image = _flat_image(store)
+        image = _flat_image(unit.store)
         plan = None
         if backend.config.kind == "fixed" or not backend.config.thin:
             with suppress(StorageError):  # if the drive has failed, the operation will report it
                 plan = await run_in_thread(partial(_plan_if_fixed, backend, image, reserves or {}))
-        return cls(backend.name, plan, image.size_bytes if image else 0)
+        return cls(unit, plan, image.size_bytes if image else 0)
 
     def is_fixed(self, store: BackingStore) -> bool:
         """Return whether expanding the disk allocates the added space. This covers VHDX too."""
@@ -91,14 +92,15 @@ class FixedSpace:
         try:
             await self._require_room(image, start_bytes, image.size_bytes)
             await image.file.reserve(start_bytes, image.size_bytes - start_bytes)
-            await image.flush()
+            flush = self._unit.flush if store is self._unit.store else image.flush
+            await flush()
         except StorageError as error:
             hint = "the disk works, but its writes will fail if the drive fills up"
             log_event(
                 _log,
                 logging.WARNING,
                 "disk_not_allocated",
-                disk=self._name,
+                disk=self._unit.name,
                 reason=error,
                 hint=hint,
             )

@@ -261,4 +261,6 @@ class StaleHosts:
         """Make the writers stale, because the cache is gone. `nexuses` are the open sessions."""
         self.mark(self.writers, Cause.WRITES_LOST, nexuses)
         self.drop_writers(self.writers)
-        self.has_failed = False
+        if self.has_failed:
+            self.has_failed = False
+            self.on_change()

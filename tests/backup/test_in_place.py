@@ -52,7 +52,9 @@ def half_mapped_store():
 
 
 def overwriter(store, space=None, *, thin=True, kind="dynamic"):
-    disk = SimpleNamespace(unit=SimpleNamespace(thin=thin), config=SimpleNamespace(kind=kind))
+    disk = SimpleNamespace(
+        unit=SimpleNamespace(thin=thin, flush=store.flush), config=SimpleNamespace(kind=kind)
+    )
     return Overwriter(disk, store, space and Room(space, is_allocated=False))
 
 

@@ -110,7 +110,7 @@ class LiveDeletion:
             kept.headers_changed(deletion.begin(locks))
             locks.lock_parent(deletion.snapshot)  # fails if anything else uses the snapshot
 
-        async with self._paused(lambda: disk.unit.store.flush()):
+        async with self._paused(disk.unit.flush):
             await self._reopen(unlock_parent)
             if (child := await self._served_child()) is None:
                 raise StorageError(StorageFault.GONE, f"{deletion.child}: has been replaced")
@@ -137,7 +137,7 @@ class LiveDeletion:
             async def work() -> None:
                 await merge.copy(ranges, report)
                 # No test can notice this flush, which only shortens the flush before closing.
-                await disk.unit.store.flush()
+                await disk.unit.flush()
 
             return work()
 
@@ -178,9 +178,9 @@ class LiveDeletion:
 
     async def _back_out(self) -> None:
         """Make the snapshot read-only again, and release its lock."""
-        store = self._disk.unit.store
-        if any(not parent.capabilities.read_only for parent in _parents(store)):
-            async with self._paused(store.flush):
+        unit = self._disk.unit
+        if any(not parent.capabilities.read_only for parent in _parents(unit.store)):
+            async with self._paused(unit.flush):
                 await self._reopen(lambda locks: None)
         await in_thread(self._deletion.back_out)
 

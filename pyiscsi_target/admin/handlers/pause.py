@@ -168,9 +168,10 @@ async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None
 
     async def flush(name: str) -> None:
         # `shield` would log a traceback if this flush failed after another disk's.
-        flushing = asyncio.gather(disks.units[name].store.flush(), return_exceptions=True)
+        flushing = asyncio.gather(disks.units[name].flush(), return_exceptions=True)
         (error,) = await asyncio.shield(flushing)
         if error is not None:
+            await disks.hosts.try_to_save()  # the operator may respond by killing the server
             raise DiskError(name, str(error)) from error
         left.remove(name)
 

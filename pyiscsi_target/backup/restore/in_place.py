@@ -152,6 +152,7 @@ class Overwriter(Estimate):
         self._space = room.plan if room else None
         self._floor: SpacePlan | None = None  # the limit for changes that should take no space
         self._unflushed = FlushBatch()
+        self._unit = disk.unit
 
     async def write(self, offset: int, data: bytes) -> None:
         """Make the disk contain `data` at `offset`."""
@@ -168,7 +169,7 @@ class Overwriter(Estimate):
         self._unflushed.add(offset, length)
         if self._unflushed.is_full:
             with self._unflushed.flushing():
-                await self._store.flush()
+                await self._unit.flush()
 
     async def zero(self, start: int, end: int) -> None:
         """Make a range read as zeroes."""

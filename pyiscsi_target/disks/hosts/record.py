@@ -499,6 +499,10 @@ class HostRecord:
             disk.causes, disk.refused = stored_disk.stale, stored_disk.refused
             disk.writers = stored_disk.writers
             disk.recovery_ends_s, disk.known = stored_disk.recovery_ends_s, stored_disk.known
+            if stored_disk.has_failed and not has_rebooted and sys.platform == "linux":
+                reason = "the server was killed before it could write that data again"
+                log_event(_log, logging.ERROR, "cache_not_written", reason=reason)
+                self._is_changed = True
             if has_rebooted or stored_disk.has_failed:
                 disk.lose_writes()
             elif self._boot_id == stored.boot_id:
@@ -606,7 +610,7 @@ def _is_recovering(disk: StaleHosts) -> bool:
 
 
 def _is_worth_storing(disk: StaleHosts) -> bool:
-    return bool(disk.causes or disk.writers) or _is_recovering(disk)
+    return bool(disk.causes or disk.writers) or disk.has_failed or _is_recovering(disk)
 
 
 def _stored(disk: StaleHosts) -> Document:

@@ -292,13 +292,8 @@ class DiskChanges:
 
     async def _flush(self, disk: ServedDisk) -> None:
         self._current = disk.name
-        if not disk.unit.store.is_ready or disk.has_failed:
-            return
-        try:
-            await asyncio.shield(disk.unit.store.flush())
-        except StorageError as error:
-            disk.unit.storage_failure(error, writing=True)  # so that an alert offers the remedy
-            raise
+        if disk.unit.store.is_ready and not disk.has_failed:
+            await asyncio.shield(disk.unit.flush())
 
     async def _close(self, disk: ServedDisk) -> None:
         self._closed.setdefault(disk, _FormerConfig(disk.config, disk.full_config))

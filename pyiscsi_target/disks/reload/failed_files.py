@@ -50,7 +50,7 @@ async def _flush(disk: ServedDisk) -> bool:
     """Try to flush the old file, and return whether that has worked."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            await asyncio.shield(disk.unit.store.flush())
+            await asyncio.shield(disk.unit.flush())
     except StorageError, TimeoutError:
         return False
     return True

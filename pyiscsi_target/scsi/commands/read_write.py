@@ -13,6 +13,7 @@ from ...storage.base import StorageError
 from ..limits import INLINE_READ_MAX_BYTES
 from ..logical_unit import LogicalUnit
 from ..sense import Asc, ScsiError, SenseKey, invalid_cdb_field, wrong_data_out_length
+from ..storage_failures import sense_of
 from ..task import Buffer, Outcome, Result, Task, fresh_buffer
 
 DPO = 0x10  # accepted but ignored, because the page cache has no such hint
@@ -136,9 +137,9 @@ async def _read_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: i
 async def flush(lu: LogicalUnit) -> None:
     """Flush the store. A failure is reported as a write error, whatever the command is."""
     try:
-        await lu.store.flush()
+        await lu.flush()
     except StorageError as error:
-        raise lu.storage_failure(error, writing=True) from error
+        raise ScsiError(*sense_of(error.fault, writing=True)) from error
 
 
 async def read_back(lu: LogicalUnit, lba: int, blocks: int) -> memoryview:

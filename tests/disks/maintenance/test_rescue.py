@@ -414,7 +414,7 @@ async def test_target_of_a_deleted_link_is_not_moved(tmp_path):
 async def test_truncated_image_is_not_copied(tmp_path):
     chain = Chain(tmp_path, "img")
     async with chain.served() as live:
-        live.allowed_error += (str(chain.image), "disk_close_failed")
+        live.allowed_error += (str(chain.image), "disk_error", "disk_close_failed")
         os.truncate(chain.image, MIB)
         chain.image.unlink()
         assert "truncated" in await chain.fails("disk rescue")

@@ -118,7 +118,7 @@ class Overwrite(Transfer):
             self._room.plan.advice += ", or if the disk has a snapshot, restore that instead"
         await run_in_thread(partial(_drop_caches, store))
         await self._receive(reader, Overwriter(disk, store, self._room))
-        await store.flush()
+        await disk.unit.flush()
         await self._fixed_space.allocate(store)
         log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
 
