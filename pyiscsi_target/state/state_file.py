@@ -6,7 +6,6 @@ everything else), so that a file from a newer version can be distinguished from 
 """
 
 import contextlib
-import errno
 import hashlib
 import json
 import os
@@ -17,18 +16,16 @@ from typing import Any, BinaryIO
 from ..storage.file.allocation import overwrite_in_place
 from ..util.durability import replacing, sync_file
 from ..util.errors import ExpectedError
+from ..util.failures import Failure, failure_of
 from ..util.files import exists, is_dir, is_file, open_file, read_file
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner
-from ..windows.errors import errno_of
 
 Document = dict[str, Any]
 
 FORMAT = 2  # increment if older versions would misread a document
 OLD_FORMAT = 1  # the former layout: one file per document, plus a copy of its previous version
 SPACE_BYTES = 32 << 10  # minimum size of a file: about 170 registrations
-
-_MEDIUM_ERRORS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}
 
 
 class StateError(ExpectedError):
@@ -63,7 +60,7 @@ def read_copy(path: Path) -> Copy:
     except FileNotFoundError:
         raise
     except OSError as error:
-        kind = DamagedState if errno_of(error) in _MEDIUM_ERRORS else StateError
+        kind = DamagedState if failure_of(error) is Failure.DAMAGED else StateError
         raise kind(f"{path}: {reason(error)}") from error
     return decode(raw, str(path))
 

@@ -6,7 +6,7 @@ Only its own child, which hides everything that has changed, may read such a sna
 
 from pathlib import Path
 
-from ..util.files import exists, lexists
+from ..util.files import exists, is_same_file, lexists
 from ..util.remedy import Remedy
 from .base import StorageError, StorageFault
 from .snapshot_names import image_stem, parse_snapshot_path
@@ -46,4 +46,4 @@ def _belongs_to(child: Path, image: Path) -> bool:
     if not exists(image):
         return True
     is_snapshot = image_stem(child.name).casefold() == image.stem.casefold()
-    return child.samefile(image) or (is_snapshot and child.parent.samefile(image.parent))
+    return is_same_file(child, image) or (is_snapshot and is_same_file(child.parent, image.parent))

@@ -19,7 +19,8 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
-from ..windows.errors import DRIVE_ERRORS, errno_of, is_denial, windows_code
+from ..windows.errors import DRIVE_ERRORS, is_denial, windows_code
+from .failures import DRIVE_FAILURES, Failure, failure_of
 
 if sys.platform == "win32":
     from ..windows import files as windows
@@ -39,17 +40,10 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.1
 # rename while it is open, and to a directory while a file in it is open.
 _ACCESS_DENIED, _SHARING_VIOLATION, _LOCK_VIOLATION, _DIRECTORY_NOT_EMPTY = 5, 32, 33, 145
 _IN_USE = (_SHARING_VIOLATION, _LOCK_VIOLATION)
-_INVALID_NAME = 123
 
 _LOCK_FILE = ".pyiscsi-target.lock"
 
-# No file can be at a path that is too long, or behind a loop of links.
-_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP)
-# The errors that describe a file or its name. After any other one, nothing is known about the file.
-_FILE_ERRORS = (
-    *_ABSENT, errno.EACCES, errno.EPERM, errno.EISDIR, errno.EINVAL, errno.EBUSY, errno.ENODATA,
-    errno.ENOTSUP, 0,
-)  # fmt: skip
+FileId = tuple[int, int] | Path
 
 
 class FileInUse(OSError):
@@ -103,7 +97,7 @@ def keeping_drive_errors() -> Iterator[None]:
     except OSError as error:
         if sys.platform == "win32" and error.errno and not windows_code(error):
             code = windows.take_c_runtime_error()
-            if code in DRIVE_ERRORS:
+            if code in DRIVE_ERRORS or (code and error.errno == errno.EINVAL):
                 raise windows.error_for(code, error.filename) from error
         raise
 
@@ -125,21 +119,20 @@ def _is_on_event_loop() -> bool:
 
 
 def _is_absence(error: OSError) -> bool:
-    return errno_of(error) in _ABSENT or windows_code(error) == _INVALID_NAME
+    return failure_of(error) in (Failure.ABSENT, Failure.BAD_NAME)
 
 
 def is_drive_error(error: BaseException | None) -> bool:
     """Return whether an error, or the OSError that has caused it, says nothing about the file."""
-    if isinstance(error, OSError):
-        return errno_of(error) not in _FILE_ERRORS
-    return error is not None and is_drive_error(error.__cause__)
+    return failure_of(error) in DRIVE_FAILURES
 
 
-def is_unreachable(error: BaseException) -> bool:
-    """Like `is_drive_error`, except for a bad sector, which is damage: a read fails with EIO."""
-    cause = error.__cause__ or error
-    is_read = isinstance(cause, OSError) and errno_of(cause) == errno.EIO and not cause.filename
-    return is_drive_error(error) and not is_read
+def is_unreachable(error: BaseException | None) -> bool:
+    """Like `is_drive_error`, except for a bad sector in a file's content, which is damage."""
+    if not isinstance(error, OSError):
+        return error is not None and is_unreachable(error.__cause__)
+    is_bad_sector = failure_of(error) is Failure.DAMAGED and not error.filename  # a read has none
+    return is_drive_error(error) and not is_bad_sector
 
 
 @contextmanager
@@ -188,6 +181,18 @@ def is_symlink(path: str | Path) -> bool:
 
 def _has_type(status: os.stat_result | None, file_type: int) -> bool:
     return status is not None and stat.S_IFMT(status.st_mode) == file_type
+
+
+def file_id(path: str | Path, status: os.stat_result | None = None) -> FileId:
+    """Return a value that is equal for all names of a file. `status` is the file's, if known."""
+    status = status or os.stat(path)
+    if not status.st_ino:  # WebDAV and SSHFS-Win give every file the ID 0
+        return Path(os.path.realpath(path))
+    return status.st_dev, status.st_ino
+
+
+def is_same_file(first: str | Path, second: str | Path) -> bool:
+    return file_id(first) == file_id(second)
 
 
 def may_exist(path: str | Path) -> bool:

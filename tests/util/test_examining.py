@@ -8,14 +8,13 @@ from pathlib import Path
 import pytest
 
 import pyiscsi_target
-from pyiscsi_target.storage.file.errors import storage_error
 from pyiscsi_target.util import files
 
 QUESTIONS = [
     files.exists, files.lexists, files.is_file, files.is_dir, files.is_symlink, files.entries_in,
     files.is_block_device,
 ]  # fmt: skip
-BAD_NETWORK_PATH, BAD_NETWORK_NAME, NOT_READY, INVALID_NAME = 53, 67, 21, 123
+BAD_NETWORK_PATH, BAD_NETWORK_NAME, NOT_READY, INVALID_NAME, VC_DISCONNECTED = 53, 67, 21, 123, 240
 
 
 def failure(number, windows_code=None, path="file"):
@@ -50,6 +49,7 @@ def test_drive_error_is_raised_even_for_a_neighbor(question):
         failure(errno.ENOENT, BAD_NETWORK_PATH),
         failure(errno.ENOENT, BAD_NETWORK_NAME),
         failure(errno.EACCES, NOT_READY),
+        failure(errno.EINVAL, VC_DISCONNECTED),
     ]
     for error in errors:
         with pytest.raises(OSError, match="file"):
@@ -61,13 +61,6 @@ def test_denial_is_raised_except_for_a_neighbor(question):
     with pytest.raises(PermissionError):
         ask_during(failure(errno.EACCES), question)
     assert not ask_during(failure(errno.EACCES), lambda path: files.if_visible(question, path))
-
-
-def test_only_a_read_that_fails_with_eio_is_a_bad_sector():
-    assert not files.is_unreachable(storage_error(failure(errno.EIO, path=None), "read", "file"))
-    assert files.is_unreachable(storage_error(failure(errno.ENOTCONN, path=None), "read", "file"))
-    assert files.is_unreachable(failure(errno.EIO))
-    assert not files.is_unreachable(failure(errno.ENOENT))
 
 
 PACKAGE = Path(pyiscsi_target.__file__).parent

@@ -5,7 +5,6 @@ because a reload triggered by a signal has no client.
 """
 
 import logging
-import os
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -29,6 +28,7 @@ from ...server.reload.reloader import HarmfulReload, Reloader
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util.errors import ErrorKind
+from ...util.files import is_same_file
 from ...util.remedy import Remedy
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError
@@ -260,14 +260,14 @@ def why_force(finding: Finding) -> str:
 def _source(request: ReloadRequest, file: Path) -> Path:
     """Return the file to read: the server's config, or a draft. Blocking. Raises ControlError."""
     with suppress(OSError):  # a missing file is reported when it is loaded
-        if request.config is not None and not os.path.samefile(request.config, file):
+        if request.config is not None and not is_same_file(request.config, file):
             raise ControlError(f"the server was started with {file}, not with {request.config}")
     if not (request.dry_run and request.candidate):
         return file
     candidate = Path(request.candidate)
     # Spell the draft's directory like the config's, so that relative paths resolve identically.
     with suppress(OSError):
-        if os.path.samefile(candidate.parent, file.parent):
+        if is_same_file(candidate.parent, file.parent):
             return file.with_name(candidate.name)
     return candidate
 

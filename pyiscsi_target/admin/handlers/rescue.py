@@ -10,7 +10,7 @@ from pathlib import Path
 from ...backup.originals import backup_with
 from ...config.load import ConfigError, config_from_text, read_text
 from ...config.model import Config, DiskConfig
-from ...disks.backends.lost_files import FileId, LostFile
+from ...disks.backends.lost_files import LostFile
 from ...disks.dependents.lookup import Dependents
 from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
@@ -27,6 +27,7 @@ from ...storage.images.orphans import listed, unlocked
 from ...storage.space import Reserves
 from ...storage.vhd.layout import read_origin
 from ...storage.vhdx.metadata import read_header_and_metadata
+from ...util.files import FileId
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
 from ..control.dispatcher import PROGRESS_INTERVAL_S

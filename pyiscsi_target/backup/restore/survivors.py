@@ -8,7 +8,6 @@ recorded for the image or one of its snapshots. If a doubt remains, the user dec
 """
 
 import asyncio
-import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -24,7 +23,7 @@ from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES
 from ...storage.formats import FORMATS, ImageFormat, format_of
 from ...storage.open import open_image
 from ...storage.schemes import image_path
-from ...util.files import may_exist, suppress_file_errors
+from ...util.files import is_same_file, may_exist, suppress_file_errors
 from ...util.progress import Progress
 from ..checksums import digest_of, read_records
 from ..destination import Backup, Image
@@ -206,7 +205,7 @@ class SurvivingState:
             return False
         served_path = record.last_image.path or image.path
         with suppress_file_errors(OSError):
-            return os.path.samefile(served_path, image.path)
+            return is_same_file(served_path, image.path)
         return True  # the recorded path is gone, so assume that the image was moved here
 
     def reservations(self, seed: str | None) -> Document | None:

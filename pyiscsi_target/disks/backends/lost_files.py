@@ -13,7 +13,6 @@ alert, but the disk must not be closed either.
 All functions block.
 """
 
-import errno
 import os
 import stat
 import sys
@@ -30,14 +29,10 @@ from ...storage.file.file_system import renames_open_files
 from ...storage.file.locks import open_locked
 from ...storage.images.orphans import unlocked
 from ...storage.kept_layers import Child, children_in
-from ...util.files import exists, is_dir, status_of
-from ...windows.errors import is_denial
+from ...util.failures import Failure, failure_of
+from ...util.files import FileId, exists, file_id, is_dir, status_of
+from ...windows.errors import is_denial, windows_code
 
-FileId = tuple[int, int]
-
-_RECONNECTING = frozenset(  # a share returns these until its server is back
-    {errno.EAGAIN, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.ECONNABORTED, errno.ECONNRESET}
-)
 _TIME_RESOLUTIONS_NS = (2 * 10**9, 10**9, 10**7, 1000, 100, 1)  # FAT, SFTP, exFAT, UDF, NTFS
 
 
@@ -98,6 +93,11 @@ class _Known(NamedTuple):
 
     real_path: Path
     status: os.stat_result
+    id: FileId
+
+
+def _known_as(path: str | Path, status: os.stat_result) -> _Known:
+    return _Known(Path(os.path.realpath(path)), status, file_id(path, status))
 
 
 class OpenFiles:
@@ -109,8 +109,8 @@ class OpenFiles:
 
     @property
     def ids(self) -> set[FileId]:
-        """The device and inode numbers of the files. This does not block."""
-        return {_id_of(known.status) for known in self._known.values()}
+        """The IDs of the files. This does not block."""
+        return {known.id for known in self._known.values()}
 
     @property
     def has_copies(self) -> bool:
@@ -123,10 +123,7 @@ class OpenFiles:
         statuses = {image: os.stat(image.name)}
         for parent in parents:  # a parent that was kept open may have moved, so use its descriptor
             statuses[parent] = os.fstat(parent.fd)
-        self._known = {
-            file.name: _Known(Path(os.path.realpath(file.name)), status)
-            for file, status in statuses.items()
-        }
+        self._known = {file.name: _known_as(file.name, status) for file, status in statuses.items()}
 
     def accept_copy(self, lost: LostFile) -> None:
         """Lock the copy that a rescue has made of a lost, unchanging file, and track it instead.
@@ -134,12 +131,12 @@ class OpenFiles:
         Does nothing if this disk does not use the lost file. Raises OSError and StorageError.
         """
         for name, known in self._known.items():
-            if _id_of(known.status) == lost.id and Path(os.path.realpath(name)) == lost.path:
+            if known.id == lost.id and Path(os.path.realpath(name)) == lost.path:
                 fd = open_locked(lost.path, os.O_RDONLY, shared=True)
                 if lost.path in self._copy_locks:  # an earlier rescue's copy was lost too
                     os.close(self._copy_locks[lost.path])
                 self._copy_locks[lost.path] = fd
-                self._known[name] = _Known(lost.path, lost.path.stat())
+                self._known[name] = _known_as(lost.path, lost.path.stat())
 
     def unlock_copies(self) -> None:
         """Release the locks of `accept_copy`, when the disk is closed."""
@@ -170,7 +167,7 @@ def is_current_copy(path: Path, image: OpenFile) -> bool:
     """
     original = os.fstat(image.fd)
     copy = path.stat()
-    if os.path.samestat(original, copy):
+    if file_id(image.name, original) == file_id(path, copy):
         return True
     resolution_ns = next(
         step_ns for step_ns in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % step_ns == 0
@@ -187,10 +184,9 @@ def _examine(
     Otherwise, or if that is unknown, return a `LostFile`.
     """
     is_parent = child is not None
-    opened = _id_of(known.status)
     try:
         now = status_of(Path(file.name))
-        if now is not None and os.path.samestat(now, known.status):
+        if now is not None and file_id(file.name, now) == known.id:
             may_change = not (is_parent and file.read_only)
             if may_change or now.st_mtime_ns == known.status.st_mtime_ns:
                 return None
@@ -208,11 +204,11 @@ def _examine(
     except OSError, StorageError:
         fate = _fate_without_path(file)
         is_deleted = fate is Fate.MISSING
-        return LostFile(known.real_path, file, opened, is_parent, fate, is_only_copy=is_deleted)
+        return LostFile(known.real_path, file, known.id, is_parent, fate, is_only_copy=is_deleted)
     return LostFile(
         path,
         file,
-        opened,
+        known.id,
         is_parent,
         fate,
         moved_to,
@@ -229,7 +225,7 @@ def _current_name(file: OpenFile, known: _Known) -> Path | None:
         link = Path(os.readlink(f"/proc/self/fd/{file.fd}"))
         if not link.name.startswith(".nfs"):  # NFS renames a deleted file until it is closed
             names.append(link)
-    return next((name for name in names if file_id(name) == _id_of(known.status)), None)
+    return next((name for name in names if id_at(name) == known.id), None)
 
 
 def _has_name(file: OpenFile, moved_to: Path | None) -> bool:
@@ -268,7 +264,9 @@ def _fate_without_path(file: OpenFile) -> Fate:
     try:
         status = os.fstat(file.fd)
     except OSError as error:
-        return Fate.UNKNOWN if error.errno in _RECONNECTING else Fate.DISCONNECTED
+        # Unlike Linux, Windows does not reopen a share's files when its server returns.
+        may_return = failure_of(error) is Failure.UNREACHABLE and not windows_code(error)
+        return Fate.UNKNOWN if may_return else Fate.DISCONNECTED
     # Windows denies access to the path of a file that was deleted while it is open.
     is_deleted = status.st_nlink == 0 and sys.platform == "win32"
     return Fate.MISSING if is_deleted else Fate.UNKNOWN
@@ -308,13 +306,9 @@ def _finds_parent(child: Child, parent: OpenFile, *, may_move: bool) -> bool:
         return False
 
 
-def file_id(path: Path) -> FileId | None:
-    """Return the device and inode numbers of the file at `path`, or None if there is none."""
+def id_at(path: Path) -> FileId | None:
+    """Return the ID of the file at `path`, or None if there is none."""
     try:
-        return _id_of(path.stat())
+        return file_id(path)
     except OSError:
         return None
-
-
-def _id_of(status: os.stat_result) -> FileId:
-    return status.st_dev, status.st_ino

@@ -34,7 +34,7 @@ from ...util import files
 from ...util.durability import sync_directory
 from ...util.permissions import make_directories_for
 from ...util.threads import run_in_thread
-from ..backends.lost_files import LostFile, file_id
+from ..backends.lost_files import LostFile, id_at
 from ..disk import ServedDisk
 from .reserves import least_reserves
 
@@ -121,9 +121,10 @@ class Rescue:
         unit = self.disk.unit
         with suppress(StorageError):
             # No test can notice this flush, which only shortens the pause.
-            await unit.store.flush()
+            await unit.flush()
         async with AsyncExitStack() as afterwards, unit.tasks.quiesce():
-            await unit.store.settle()
+            with unit.reporting_failed_flush():
+                await unit.store.settle()
             if await run_in_thread(partial(self._rename_back, step)):
                 return
             self.require_no_hosts()
@@ -138,7 +139,7 @@ class Rescue:
     def _rename_back(self, step: Step) -> bool:
         """Rename a moved file back. Returns False if it has to be copied."""
         path, source = step.lost.path, step.lost.moved_to
-        if step.is_copied or source is None or file_id(source) != step.lost.id:
+        if step.is_copied or source is None or id_at(source) != step.lost.id:
             step.is_copied = True  # the moved file may be gone, as when the trash was emptied
             return False
         try:

@@ -30,7 +30,7 @@ from ...storage.file.errors import mapped_errors
 from ...storage.file.file_mark import file_mark
 from ...storage.open import open_image
 from ...util.durability import sync_directory, synced_file
-from ...util.files import entries_in, exists, remove, suppress_file_errors
+from ...util.files import entries_in, exists, is_same_file, remove, suppress_file_errors
 from ...util.permissions import open_for_owner
 from ...util.remedy import Remedy
 from ...util.threads import run_in_thread
@@ -91,8 +91,8 @@ class RestoreMarker:
             for name, record in self._records.marked().items():
                 if self._image and name != self._disk:
                     last = record.last_image
-                    is_same_file = last.file is not None and last.file == file_mark(self._image)
-                    if is_same_file or last.path == str(self._image):
+                    has_same_mark = last.file is not None and last.file == file_mark(self._image)
+                    if has_same_mark or last.path == str(self._image):
                         markers.append(RestoreMarker(self._backend, name))
         return markers
 
@@ -338,7 +338,7 @@ def marker_renamed(
     if entry.restore and entry.restore.marker == _location(source):
         entry |= IdentityRecord(restore=entry.restore | RestoreRecord(marker=_location(target)))
     yield entry
-    if not (exists(source) and source.samefile(target)):  # names may differ only in case
+    if not (exists(source) and is_same_file(source, target)):  # names may differ only in case
         delete_marker(state_dir, old)
 
 

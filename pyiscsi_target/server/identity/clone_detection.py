@@ -26,6 +26,7 @@ from ...disks.identity.document import seeds_of
 from ...log import log_event
 from ...state.store import DamagedState, Document, DryRunStore, StateError, StateReader, StateStore
 from ...util import shell
+from ...util.files import is_same_file
 from ...util.own_command import own_command
 from ...util.threads import run_in_thread
 from ..local_addresses import in_container
@@ -207,7 +208,7 @@ def _is_other_machine(before: list[str], now: list[str]) -> bool:
 def _seeds_in(other: Path, own: Path) -> set[Any]:
     """Return the seeds in another state directory, unless it is missing or is an alias of `own`."""
     try:
-        if os.path.samefile(other, own):
+        if is_same_file(other, own):
             return set()
         return set(seeds_of(StateReader(other)).values())
     except OSError, StateError:

@@ -13,6 +13,7 @@ from pathlib import Path
 from time import monotonic
 
 from ...linux.mount_table import mount_table
+from ...util.files import is_same_file
 from .device import ROOT, Device
 from .uses import Use, swap_spaces, together, uses_of
 
@@ -77,7 +78,7 @@ def _is_same(path: str, image: Path) -> bool:
         ]
     for candidate in candidates:
         with suppress(OSError, ValueError):  # deleted, or not visible in this mount namespace
-            if image.samefile(candidate):
+            if is_same_file(image, candidate):
                 return True
     return False
 

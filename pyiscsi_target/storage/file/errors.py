@@ -1,4 +1,4 @@
-"""Maps errno values to `StorageFault`. `windows.errors` first translates those of Windows."""
+"""Turns the OSError of a file call into a `StorageError`."""
 
 import errno
 import shutil
@@ -8,48 +8,27 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ...linux.mount_table import mount_at
+from ...util.failures import Failure, failure_of
 from ...util.files import OpenedExclusively, is_file
 from ...util.os_errors import reason
 from ...windows.errors import ERROR_FILE_SYSTEM_LIMITATION, errno_of, windows_code
 from ..base import FileTooLarge, StorageError, StorageFault
 from ..devices.refusals import why_refused
 
-FAULTS: dict[int, StorageFault] = {
-    errno.ENOSPC: StorageFault.OUT_OF_SPACE,
-    errno.EDQUOT: StorageFault.OUT_OF_SPACE,
-    errno.EFBIG: StorageFault.OUT_OF_SPACE,
-    errno.EROFS: StorageFault.READ_ONLY,
-    errno.EPERM: StorageFault.READ_ONLY,
-    errno.EACCES: StorageFault.READ_ONLY,
-    errno.ENODEV: StorageFault.GONE,
-    errno.ENXIO: StorageFault.GONE,
-    errno.ESTALE: StorageFault.GONE,
-    errno.EBADF: StorageFault.GONE,
+# For an operation on an open image. Every other failure is a fault of the medium.
+_FAULTS: dict[Failure | None, StorageFault] = {
+    Failure.FULL: StorageFault.OUT_OF_SPACE,
+    Failure.DENIED: StorageFault.READ_ONLY,
+    Failure.DISCONNECTED: StorageFault.GONE,
 }
-"""Errors of operations on an open image; every other errno is a fault of the medium."""
-
-_UNREACHABLE = (
-    "ESTALE", "ETIMEDOUT", "ENOTCONN", "ECONNREFUSED", "ECONNRESET", "ECONNABORTED", "EHOSTDOWN",
-    "EHOSTUNREACH", "ENETDOWN", "ENETUNREACH",
-)  # fmt: skip
-
-OPEN_FAULTS: dict[int, StorageFault] = {
-    # An unreachable network file system. Windows lacks some of these names.
-    **{getattr(errno, name): StorageFault.MISSING for name in _UNREACHABLE if hasattr(errno, name)},
-    errno.ENOENT: StorageFault.MISSING,
-    errno.ENOTDIR: StorageFault.MISSING,
-    errno.ENXIO: StorageFault.MISSING,
-    errno.ENODEV: StorageFault.MISSING,
-    errno.EBUSY: StorageFault.BUSY,
-    errno.ETXTBSY: StorageFault.BUSY,
-    errno.EROFS: StorageFault.READ_ONLY,
-    errno.EACCES: StorageFault.READ_ONLY,
-    errno.EPERM: StorageFault.READ_ONLY,
-    errno.ENOSPC: StorageFault.OUT_OF_SPACE,
-    errno.EDQUOT: StorageFault.OUT_OF_SPACE,
-    errno.EIO: StorageFault.MEDIUM,
+_OPEN_FAULTS = _FAULTS | {
+    Failure.ABSENT: StorageFault.MISSING,
+    Failure.UNREACHABLE: StorageFault.MISSING,
+    Failure.DISCONNECTED: StorageFault.MISSING,
+    Failure.BUSY: StorageFault.BUSY,
+    Failure.BAD_NAME: StorageFault.INVALID,
+    Failure.UNSUITABLE: StorageFault.INVALID,
 }
-"""Errors of opening an image; every other errno means that the image is not valid."""
 
 _OPENED_EXCLUSIVELY = (
     "in use by another process, such as Hyper-V or Microsoft's iSCSI Target Server, or mounted;"
@@ -108,7 +87,7 @@ def storage_error(
     error: OSError, action: str, name: str, offset_bytes: int | None = None
 ) -> StorageError:
     """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
-    fault = FAULTS.get(errno_of(error), StorageFault.MEDIUM)
+    fault = _FAULTS.get(failure_of(error), StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
     message = f"{action}{where}: {reason(error)}"
     if limit := _size_limit(error, name, offset_bytes):
@@ -125,7 +104,7 @@ def open_error(error: OSError, name: str) -> StorageError:
     """Return the `StorageError` for an image that could not be opened or created."""
     if isinstance(error, OpenedExclusively):
         return StorageError(StorageFault.BUSY, _OPENED_EXCLUSIVELY, subject=name)
-    fault = OPEN_FAULTS.get(errno_of(error), StorageFault.INVALID)
+    fault = _OPEN_FAULTS.get(failure_of(error), StorageFault.MEDIUM)
     if limit := _size_limit(error, name):
         return FileTooLarge(fault, f"{reason(error).removesuffix('.')}; {limit}", subject=name)
     return StorageError(fault, why_refused(error) or reason(error), subject=name)

@@ -4,7 +4,7 @@ import logging
 from pathlib import Path
 
 from ...log import log_event
-from ...util.files import exists
+from ...util.files import exists, is_same_file
 from ..base import ImageKind, StorageError
 from ..blocks.chain import ParentFolders
 from ..create import NewImage, new_image
@@ -66,7 +66,7 @@ def create_child(
 def descends_from(image: Path, ancestor: Path, locks: Locks | None = None) -> bool:
     """Return whether `ancestor` is in the image's chain. Blocking. Raises StorageError."""
     chain = ancestors(image, locks=locks)
-    return exists(ancestor) and any(found.samefile(ancestor) for found in chain)
+    return exists(ancestor) and any(is_same_file(found, ancestor) for found in chain)
 
 
 def ancestors(

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ...util import files
+from ...util.files import is_same_file
 from ..base import BackingStore, ImageKind, IoRoute
 from ..blocks.image_file import ImageFile
 from ..create import NewImage, create_image
@@ -75,7 +76,7 @@ class PreparedChild:
         with self._opened() as file, unlocked(self._parent) as parent:
             (_link_vhdx if self._is_vhdx else _link_vhd)(file, parent)
         found = parent_of(self._path)
-        return found is not None and found.samefile(self._parent)
+        return found is not None and is_same_file(found, self._parent)
 
     def discard(self) -> None:
         """Delete the file unless it has been used. Does not raise."""
@@ -86,7 +87,7 @@ class PreparedChild:
     def _opened(self) -> Iterator[FileIo]:
         # Use threads, because setting up a faster I/O route takes longer than this little I/O.
         with files.closed_on_error(open_locked(self._path, os.O_RDWR, shared=False)) as fd:
-            file = FileIo(fd, str(self._path), io_route=IoRoute.THREADS)
+            file = FileIo(fd, str(self._path), is_draft=True, io_route=IoRoute.THREADS)
         try:
             yield file
         finally:

@@ -34,6 +34,7 @@ from pathlib import Path
 
 from ...util import files
 from ...util.durability import sync_directory, sync_file
+from ...util.files import is_same_file
 from ...util.permissions import give_to_owner
 from ...util.progress import Progress
 from ...util.tasks import uninterrupted
@@ -267,7 +268,7 @@ def _children(image: Path, snapshot: Path) -> list[Path]:
             if identity(relative) in map(identity, (image, *parents_of(image))):
                 raise
             continue
-        if parent is not None and parent.samefile(snapshot):
+        if parent is not None and is_same_file(parent, snapshot):
             children.append(relative)
     return children
 

@@ -29,6 +29,7 @@ from ...util.files import (
     exists,
     if_visible,
     is_file,
+    is_same_file,
     open_file,
     remove,
     set_mode,
@@ -173,10 +174,10 @@ def _encode(label: Label) -> bytes:
     return json.dumps(label._asdict()).encode()
 
 
-def is_same_file(image: Path, snapshot: Path) -> bool:
+def is_image_itself(image: Path, snapshot: Path) -> bool:
     """Return whether `snapshot` is the image itself, as after a crash during a snapshot."""
     try:
-        return snapshot.samefile(image)
+        return is_same_file(snapshot, image)
     except FileNotFoundError:
         return False
 
@@ -184,7 +185,7 @@ def is_same_file(image: Path, snapshot: Path) -> bool:
 def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
     """Return the candidates that are snapshots of the image. Raises OSError."""
     files = [path for path in candidates if if_visible(is_file, path)]
-    files = [path for path in files if not is_same_file(image, path)]
+    files = [path for path in files if not is_image_itself(image, path)]
 
     @cache
     def chain() -> set[Path]:

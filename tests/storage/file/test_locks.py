@@ -95,7 +95,7 @@ def test_lock_holder_cannot_open_an_image_twice(image):
     with Locks() as locks:
         locks.lock(image)
         disk = open_image(image, read_only=False, locks=locks)
-        locks.leave(disk.locked_fd)
+        locks.leave(image, disk.locked_fd)
         for read_only in (False, True):
             with pytest.raises(StorageError, match="in use"):
                 open_image(image, read_only=read_only, locks=locks)
