@@ -30,6 +30,8 @@ class Pause:
     def __init__(self) -> None:
         self.has_found_slow_disk = False
         self._paused: dict[ServedDisk, ExitStack] = {}
+        self._limits_s: dict[ServedDisk, float] = {}  # when each disk's pause should have ended
+        self._timers: dict[ServedDisk, asyncio.TimerHandle] = {}
 
     async def quiesce_slow_first(
         self,
@@ -69,12 +71,25 @@ class Pause:
             if disk not in self._paused:
                 self._paused[disk] = stack = ExitStack()
                 stack.enter_context(disk.unit.tasks.paused())
+                self._limits_s[disk] = monotonic() + QUIESCE_TIMEOUT_S
         running = {disk: list(disk.unit.tasks.running()) for disk in disks}
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for disk in disks:
                     await disk.unit.tasks.stopped(running[disk])
         return [disk for disk in disks if _any_running(running[disk])]
+
+    def resume_at_limit(self, disk: ServedDisk) -> None:
+        """Let a disk whose own step has ended resume without the others, if they take too long."""
+        delay_s = self._limits_s[disk] - monotonic()
+        self._timers[disk] = asyncio.get_running_loop().call_later(delay_s, self._resume, [disk])
+        self._paused[disk].callback(self._timers[disk].cancel)
+
+    def keep(self, disk: ServedDisk) -> bool:
+        """Revoke `resume_at_limit`. Returns False if the disk has already resumed."""
+        if disk in self._timers:
+            self._timers[disk].cancel()
+        return disk in self._paused
 
     def close(self) -> None:
         """Resume all disks."""
@@ -105,7 +120,7 @@ class _StillBusy(DiskError):
 @asynccontextmanager
 async def quiesced(
     disks: ServedDisks, names: Sequence[str], flushed: Sequence[str] = ()
-) -> AsyncIterator[None]:
+) -> AsyncIterator[Pause]:
     """Quiesce all disks in `names`, and flush those in `flushed`. Raises ControlError.
 
     Initiators are waiting, so both steps together may pause a disk for `QUIESCE_TIMEOUT_S` at most.
@@ -119,7 +134,7 @@ async def quiesced(
             if busy := await pause.quiesce(served, QUIESCE_TIMEOUT_S):
                 raise _StillBusy(busy[0].name)
             await _flush(disks, flushed, end_s)
-        yield
+        yield pause
 
 
 async def _try_slow_first(

@@ -2,12 +2,14 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from threading import Event
 
 import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
-from pyiscsi_target.admin.handlers import pause
+from pyiscsi_target.admin.handlers import pause, snapshot_request
 from pyiscsi_target.client.cdbs import write_16
+from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.filters import FilterStore
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.short_pauses import shorten_pauses
@@ -211,3 +213,84 @@ async def test_hung_flush_pauses_the_disks_only_once(tmp_path, monkeypatch):
             await cluster.request("snapshot")
         data.gate.set()
         assert data.paused_flushes <= 1
+
+
+@asynccontextmanager
+async def hanging_snapshot(monkeypatch, cluster, *, fails):
+    """Yield a request whose first disk hangs during the block, once the others have a snapshot."""
+    responds, take_snapshot = Event(), snapshot_request.take_snapshot
+    pauses, resume_at_limit = [], pause.Pause.resume_at_limit
+
+    def take(image, *arguments, **options):
+        if image.stem == NAMES[0]:
+            responds.wait()
+            if fails:
+                raise StorageError(StorageFault.MEDIUM, "failed")
+        return take_snapshot(image, *arguments, **options)
+
+    def note(self, disk):
+        pauses.append(self)
+        resume_at_limit(self, disk)
+
+    monkeypatch.setattr(snapshot_request, "take_snapshot", take)
+    monkeypatch.setattr(pause.Pause, "resume_at_limit", note)
+    request = cluster.request("snapshot")
+    try:
+        await cluster.live.until(lambda: len(pauses) == 2)
+        yield request
+    finally:
+        responds.set()
+
+
+def shorten_limit(monkeypatch):
+    """Let the pause's limit have passed once the disks are quiesced and flushed."""
+    quiesce = pause.Pause.quiesce
+
+    async def shortened(self, *arguments):
+        with monkeypatch.context() as patch:
+            patch.setattr(pause, "QUIESCE_TIMEOUT_S", 0)
+            return await quiesce(self, *arguments)
+
+    monkeypatch.setattr(pause.Pause, "quiesce", shortened)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_disks_with_their_snapshot_resume_at_the_limit(tmp_path, monkeypatch, fails):
+    shorten_limit(monkeypatch)
+    async with serving_cluster(tmp_path) as cluster:
+        cluster.live.allowed_error = "snapshot_not_undone"
+        await cluster.write("data", b"old!")
+        async with hanging_snapshot(monkeypatch, cluster, fails=fails) as snapshot:
+            await cluster.until_paused("quorum")
+            await cluster.write("data", b"new!")
+        if fails:
+            with pytest.raises(ControlError, match=r'"quorum": failed.*: (data, logs|logs, data)$'):
+                await snapshot
+        else:
+            await snapshot
+        await cluster.until_paused()
+    assert (tmp_path / "data@one.img").read_bytes()[:4] == b"old!"
+    assert (tmp_path / "data.img").read_bytes()[:4] == b"new!"
+    assert (tmp_path / "quorum@one.img").exists() is not fails
+
+
+async def test_failure_within_the_limit_undoes_all_snapshots(tmp_path, monkeypatch):
+    monkeypatch.setattr(pause, "QUIESCE_TIMEOUT_S", 600)
+    async with serving_cluster(tmp_path) as cluster:
+        async with hanging_snapshot(monkeypatch, cluster, fails=True) as snapshot:
+            await cluster.until_paused(*NAMES)
+        with pytest.raises(ControlError, match=r"failed$"):
+            await snapshot
+    assert not [*tmp_path.glob("*@one.img")]
+
+
+async def test_disk_does_not_resume_while_its_snapshot_is_undone(tmp_path, monkeypatch):
+    shorten_limit(monkeypatch)
+    async with serving_cluster(tmp_path) as cluster:
+        disks = cluster.live.app._disks
+        async with pause.quiesced(disks, NAMES) as paused:
+            for name in ("data", "logs"):
+                paused.resume_at_limit(disks.by_name[name])
+            assert paused.keep(disks.by_name["data"])
+            await cluster.until_paused("quorum", "data")
+            assert not paused.keep(disks.by_name["logs"])

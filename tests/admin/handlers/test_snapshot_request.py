@@ -101,7 +101,7 @@ async def error_of(disks, kind, **options):
 
 async def test_failed_snapshot_lists_only_the_disks_that_could_not_be_undone(disks):
     disks.errors = {3: FAILURE, 5: FAILURE}
-    assert await error_of(disks, TAKE) == 'disk "c": failed; disks already changed: b'
+    assert await error_of(disks, TAKE) == 'disk "c": failed; disks that keep the snapshot: b'
     assert disks.steps == [(disk, True) for disk in "abcab"]
 
 

@@ -13,7 +13,7 @@ def shorten_pauses(monkeypatch, timeout_s: float) -> None:
     async def quiesced_briefly(*arguments):
         with monkeypatch.context() as patch:
             patch.setattr(pause, "QUIESCE_TIMEOUT_S", timeout_s)
-            async with quiesced(*arguments):
-                yield
+            async with quiesced(*arguments) as paused:
+                yield paused
 
     monkeypatch.setattr(snapshots, "quiesced", quiesced_briefly)

@@ -72,7 +72,7 @@ class Restore:
 
     async def begin(
         self,
-        pause: AbstractAsyncContextManager[None],
+        pause: AbstractAsyncContextManager[object],
         require_unused: Callable[[], None],
         trusted: TrustedHosts,
         arguments: dict[str, Any] | None,
