@@ -97,6 +97,24 @@ async def test_doubts_are_settled_in_the_form_and_old_jobs_outlast_a_backup(tmp_
 
 
 @pytest.mark.exhaustive
+async def test_button_in_the_row_of_a_backup_recovers_an_empty_server(tmp_path, browser):
+    lab = await asyncio.to_thread(Loss, tmp_path)
+    lose(lab, "a", "b")
+    async with new_server(lab, browser) as page:
+        await go_to(page, "Backups")
+        row = page.get_by_role("row").filter(has_text="Complete")
+        await row.get_by_role("button", name="More actions").click()
+        await expect(row.get_by_role("menuitem", name="Restore only disks")).to_be_visible()
+        await page.keyboard.press("Escape")
+        await row.get_by_role("button").first.click()
+        await confirm(page)
+        await close_result(page)
+        await expect(row.get_by_role("button").first).to_have_text("Restore")
+    assert load_config(lab.config).targets
+    assert await asyncio.to_thread(lab.data) == lab.backed_up
+
+
+@pytest.mark.exhaustive
 async def test_moved_image_is_attached_under_its_old_name(tmp_path, browser):
     lab = await asyncio.to_thread(Loss, tmp_path)
     moved = lab.images["a"].rename(lab.drives["b"] / "moved.img")

@@ -16,9 +16,9 @@ const DISMISSALS = ["dismiss", "dismiss-alert"];
 
 // `subject`: what is shown, with its `kind` (see placements.js). `main`: the action to emphasize.
 // `except`: actions that the view places itself. `first`: the one that a row shows outside its menu.
-// `titles` override those of the forms, by action.
-export function actionsFor(subject, { main, first, except = [], titles = {} } = {}) {
-  const forms = allForms().map((form) => ({ ...form, fixedTitle: titles[form.action] }))
+// `titles` and `labels` override those of the forms, by action.
+export function actionsFor(subject, { main, first, except = [], titles = {}, labels = {} } = {}) {
+  const forms = allForms().map((form) => ({ ...form, fixedTitle: titles[form.action], label: labels[form.action] ?? form.label }))
     .sort((a, b) => (b.action === first) - (a.action === first));
   return forms.filter(({ action }) => !except.includes(action)).flatMap((form) => {
     const about = PLACEMENTS[form.on]?.(subject);
