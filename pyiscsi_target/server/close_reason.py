@@ -9,10 +9,10 @@ class CloseReason(StrEnum):
 
     DONE = "done"  # after a logout, a denied login or a protocol error
     CLOSED_BY_INITIATOR = "closed by the initiator"
-    RESET = "connection lost: Connection reset by peer"
+    RESET = "the connection was reset"
     REINSTATED = "reinstated"
-    TIMED_OUT = "connection lost: Connection timed out"
-    UNREACHABLE = "connection lost: No route to host"
+    TIMED_OUT = "the connection timed out"
+    UNREACHABLE = "the initiator is unreachable"
     PING_TIMEOUT = "no answer to a ping"
     RESPONSES_UNREAD = "the initiator does not read its responses"
     DATA_MISSING = "the initiator does not send the data of its commands"

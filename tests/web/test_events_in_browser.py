@@ -140,3 +140,14 @@ async def test_critical_alert_is_critical_among_the_events(tmp_path, browser):
             await go_to(page, "Events")
             alert = page.get_by_role("row").filter(has=page.get_by_text("problem", exact=True))
             await expect(alert.locator(".badge")).to_contain_text(["Critical"], timeout=100_000)
+            shown_time = await alert.first.locator("time").inner_text()
+            for query in ("critical", f"critical {shown_time}"):
+                await page.get_by_label("Search events").fill("no such words")
+                await expect(alert).to_have_count(0)
+                await page.get_by_label("Search events").fill(query)
+                await expect(alert).to_have_count(1)
+
+            await page.get_by_label("Search events").fill("alert cleared")
+            await owner.reconnect()
+            await expect(page.locator("tbody")).to_contain_text('"quorum"')
+            await expect(page.locator("tbody")).not_to_contain_text("holder gone")

@@ -123,6 +123,7 @@ class AlertLog:
                 kind=alert.kind,
                 disk=alert.disk,
                 initiator=alert.initiator,
+                alert=alert.text,
                 reason=why,
             )
         return replace(alert, ended_because=why)

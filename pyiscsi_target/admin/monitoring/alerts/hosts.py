@@ -134,10 +134,13 @@ class HostAlerts:
             # input.
             allows = action is not None and action.action == "admit"
             dismiss = self._remedy("Dismiss", "dismiss", initiator=login.initiator)
+            who = f"{login.initiator} at {login.address}"
+            if len(targets) > 1 and login.target in targets:
+                who += f" on target {login.target}"
             if remedy is not None:
                 yield Alert(
                     "initiator_refused",
-                    f"Access denied for {login.initiator} at {login.address}: {login.reason}.",
+                    f"Access denied for {who}: {login.reason}.",
                     remedy,
                     action if allows else None,
                     others=[dismiss] if allows or action is None else [action, dismiss],

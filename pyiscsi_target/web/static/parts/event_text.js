@@ -71,7 +71,7 @@ const SENTENCES = {
   internal_error: () => "A command failed with an internal error",
   listening: ({ portal }) => `The server is listening on ${portal}`,
   login: ({ who, target }) => `${who} logged in ${target === "discovery" ? "for discovery" : `to target "${nameOf(target)}"`}`,
-  login_denied: ({ who }) => `Login denied for ${who}`,
+  login_denied: ({ who, target }) => `Login denied for ${who}${target ? ` on target "${nameOf(target)}"` : ""}`,
   login_redirected: ({ who, to }) => `${who} was redirected to ${to}`,
   login_timeout: ({ peer }) => `${peer} connected but did not log in`,
   logout: ({ who, target }) => `${who} logged out${target === "discovery" ? " after discovery" : ""}`,
@@ -94,8 +94,7 @@ const SENTENCES = {
   portal_missing: ({ portal }) => `Portal ${portal} is unavailable, because the server does not have that address`,
   predecessor_fenced: ({ name }) => `The previous server "${name}" was fenced`,
   problem: ({ reason }) => shorten(reason),
-  problem_ended: ({ kind, disk, initiator }) =>
-    `Alert cleared: ${kind.replaceAll("_", " ")}${disk ? `, disk "${disk}"` : ""}${initiator ? `, ${nameOf(initiator)}` : ""}`,
+  problem_ended: ({ kind, alert = kind.replaceAll("_", " ") }) => `Alert cleared: ${shorten(alert).replace(/\.$/, "")}`,
   protocol_error: ({ who }) => `Protocol error from ${who}`,
   proxy_header_missing: ({ host }) => `A local request for ${host} had no X-Forwarded-For header. If it came through a reverse proxy, add that header there`,
   ready: ({ disks }) => `The server started with ${count(disks, "disk")}`,

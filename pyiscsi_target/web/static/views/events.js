@@ -5,7 +5,7 @@ import { clock, day } from "../format.js";
 import { describe, originOf, withoutRestatements } from "../parts/event_text.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
-import { badge, viewTitle } from "../widgets.js";
+import { badge, viewTitle, withCode } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
 
 const LEVELS = { warning: ["warn", "Warning"], error: ["bad", "Error"], critical: ["bad", "Critical"] };
@@ -15,14 +15,16 @@ const SYNONYMS = { takeover: "failover", failover: "failed over", preempt: "pree
 const SEARCHED = ["event", "action", "initiator", "initiators", "by", "removed", "holder", "from", "to", "target"];
 const COLUMNS = [
   { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
-  { title: "Level", style: "wide slim", cell: (event) => badge(...(LEVELS[levelOf(event)] ?? ["", "Info"])) },
-  { title: "Message", cell: (event) => [h("span", { class: `level-${levelOf(event)}` }, describe(event)), event.origin && h("div.soft", originOf(event))] },
+  { title: "Level", style: "wide slim", cell: (event) => badge(...badgeOf(event)) },
+  { title: "Message", cell: (event) => [h("span", { class: `level-${levelOf(event)}` }, withCode(describe(event))), event.origin && h("div.soft", originOf(event))] },
   { title: "Event", style: "wider", cell: ({ event }) => h("code.soft", event) },
 ];
 
 let hidesInfo = false;
 
 const levelOf = ({ level, is_critical: isCritical }) => (isCritical ? "critical" : level);
+const badgeOf = (event) => LEVELS[levelOf(event)] ?? ["", "Info"];
+const shownTexts = (event) => [day(event.time), clock(event.time), badgeOf(event)[1], describe(event), originOf(event)];
 
 export function eventsView({ status }) {
   // The status has only the latest events. The server keeps more.
@@ -37,7 +39,7 @@ export function eventsView({ status }) {
     viewTitle("Events", { actions }),
     h("div.card", table("events", COLUMNS, events, {
       key: ({ number }) => number,
-      search: (event) => [describe(event), SYNONYMS[event.event], SYNONYMS[event.action], originOf(event), ...SEARCHED.map((field) => event[field]?.toString())],
+      search: (event) => [...shownTexts(event), SYNONYMS[event.event], SYNONYMS[event.action], ...SEARCHED.map((field) => event[field]?.toString())],
       searchLabel: "Search events",
       empty: hidesInfo ? "No warnings or errors." : "No events.",
     })),
@@ -49,5 +51,5 @@ export function eventList(events) {
   if (!events.length) return h("p.soft", "No events.");
   return h("ol.events", events.map((event) => h("li", { key: event.number },
     h("time", { datetime: event.time }, clock(event.time)),
-    h("span", { class: `level-${levelOf(event)}` }, wrappable(describe(event))))).reverse());
+    h("span", { class: `level-${levelOf(event)}` }, wrappable(withCode(describe(event)))))).reverse());
 }

@@ -237,6 +237,16 @@ async def test_denied_initiator_raises_an_alert_until_it_is_allowed(tmp_path):
         assert await alerts(live) == []
 
 
+@pytest.mark.parametrize("others", [{}, {f"{TARGET}2": {"initiators": [INITIATOR]}}])
+async def test_denied_login_names_its_target_if_there_are_several(tmp_path, others):
+    config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}, **others})
+    async with serving(config, tmp_path) as live:
+        with pytest.raises(LoginRefused):
+            await live.log_in(initiator=OTHER)
+        (alert,) = await alerts(live)
+        assert (TARGET in alert["text"]) == bool(others)
+
+
 async def test_session_limit_raises_an_alert_until_a_session_closes(tmp_path):
     targets = {TARGET: {"limits": {"max_sessions": 1}}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
@@ -369,6 +379,7 @@ async def test_return_of_a_lost_file_is_logged(live, tmp_path):
     assert not live.events("problem")
     (ended,) = live.events("problem_ended")
     assert (ended["kind"], ended["disk"]) == ("disk_file_lost", "disk")
+    assert '"disk"' in ended["alert"]
 
 
 @pytest.mark.slow

@@ -128,7 +128,7 @@ def test_mismatch_that_begins_in_mid_session_raises_an_alert_at_the_next_login()
 
 
 @pytest.mark.parametrize(
-    "reason", ["no answer to a ping", "connection lost: No route to host", "reinstated"]
+    "reason", ["no answer to a ping", "the initiator is unreachable", "reinstated"]
 )
 def test_host_that_repeatedly_loses_its_connection_raises_an_alert(reason):
     host = Host()
