@@ -12,7 +12,7 @@ async def test_alert_for_a_resumed_node_names_the_restore_that_lets_it_write(tmp
         node = await lab.connect()
         assert not await write(node)
         (alert,) = lab.alerts()
-        assert "--with-reservations" in str(alert)
+        assert alert["remedy"].index("Restart") < alert["remedy"].index("--with-reservations")
         await lab.leave(node)
         await lab.run("disk restore monday data logs --with-reservations")
         assert await write(await lab.connect())

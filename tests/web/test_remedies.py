@@ -36,7 +36,6 @@ PERMITTED = {
     "admin/handlers/rescue.py": {"disk clone", "disk rescue"},  # the disk has both buttons
     # The Overview shows the same alert, and each backup and destination has these buttons.
     "admin/jobs/backup_report.py": {"status", "backups delete", "backups forget"},
-    "admin/monitoring/alerts/stale_hosts.py": {"disk restore"},  # the nodes must be stopped first
     "admin/monitoring/delivery.py": {"status"},  # only in notifications
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`

@@ -3,8 +3,16 @@
 import pytest
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
-from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
-from tests.support.frontends.browser import complete, expect, go_to, open_page, press
+from pyiscsi_target.client import CommandFailed, Initiator, LoginRefused, Portal, Session
+from tests.support.frontends.browser import (
+    close_result,
+    complete,
+    confirm,
+    expect,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.frontends.commands import succeeds
 from tests.support.scenarios.stale_hosts import NODE, WINDOWS
 from tests.support.servers.server import TARGET, Setup, serving
@@ -68,6 +76,42 @@ async def test_host_without_sessions_is_retired_on_its_page(tmp_path, browser, r
 
             await node.reconnect()  # it resumes from a saved state
             await expect(main.locator(".heading .badge")).to_have_text(["Connected", "Stale"])
+        await node.close()
+
+
+async def test_stale_host_is_never_collapsed_and_its_alert_begins_with_the_restart(
+    tmp_path, browser
+):
+    disks = {f"d{number}": {"path": f"{number}.vhdx", "size": "4 MiB"} for number in range(7)}
+    names = [NODE.replace("node1", f"node{number}") for number in range(1, 8)]
+    rules = [{"name": name, "luns": {0: disk}} for name, disk in zip(names, disks, strict=True)]
+    setup = Setup(disks, server={"web": "127.0.0.1:0"}, target={"initiators": rules})
+    with serving(setup, tmp_path) as server:
+        await succeeds("disk", "snapshot", tmp_path / "config.toml", "monday", *disks)
+        for name in reversed(names):  # each is stale on another disk, and so has its own line
+            node = await Session.connect(Portal(*server.address), TARGET, Initiator(name, WINDOWS))
+            await node.ready(0)
+            node.drop()
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            dialog = page.get_by_role("dialog")
+            await go_to(page, "Disks")
+            await press(page, "Restore 7 disks")
+            await expect(dialog.get_by_text("node7 will be stale")).to_be_visible()
+            switch = await dialog.locator(".switched").inner_text()
+            await confirm(page)
+            await expect(dialog.get_by_text("node7 is stale")).to_be_visible()
+            await close_result(page)
+
+            await node.reconnect()
+            await node.ready(0)
+            with pytest.raises(CommandFailed):
+                await node.write(0, 0, bytes(512))
+            await go_to(page, "Initiators", "node1")
+            remedy = await page.get_by_role("region", name="Alerts").locator("p").last.inner_text()
+            assert remedy.startswith("Restart the host")
+            assert "`" not in remedy
+            assert f'"{switch.partition(",")[0]}"' in remedy
         await node.close()
 
 

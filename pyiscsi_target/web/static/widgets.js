@@ -96,10 +96,10 @@ export function capacity({ allocated_bytes: used, size_bytes: size }) {
 }
 
 const FEW = 5; // entries of a list that are shown initially
-export const FEW_WARNINGS = 20; // more only if a warning is repeated for each of many disks
 
-// A list whose entries after the first few are collapsed.
-export function firstFew(tag, entries, few = FEW) {
+// A list whose entries after the first few are collapsed. The first `required` ones never are.
+export function firstFew(tag, entries, required = 0) {
+  const few = Math.max(FEW, required);
   return [
     entries.length > 0 && h(tag, entries.slice(0, few)),
     entries.length > few && h("details", h("summary", `${entries.length - few} more`), h(tag, entries.slice(few))),

@@ -1,17 +1,21 @@
 """The web UI rejects everything that the CLI rejects, and more."""
 
 import errno
+import json
 import os
 import socket
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+from fastapi import Request
 
 from pyiscsi_target.admin.actions import job_worker
 from pyiscsi_target.admin.actions.snapshots import action as snapshot_action
 from pyiscsi_target.admin.control.dispatcher import Dispatcher
 from pyiscsi_target.storage.images.snapshots import list_snapshots
+from pyiscsi_target.util.errors import ErrorKind, ExpectedError
+from pyiscsi_target.web.actions.routes import refused_action
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
@@ -64,7 +68,20 @@ async def test_snapshot_of_several_disks_has_one_time_and_its_refusal_is_final(t
         assert refusal["is_final"]
         assert "was restored" not in refusal["detail"]  # nothing has been confirmed yet
         _, refusal = await page.ask(body={"action": "restore", "snapshot": "two", "disk": [*disks]})
-        assert "is_final" not in refusal  # the snapshot may be created meanwhile
+        assert refusal["is_final"]
+
+
+@pytest.mark.parametrize("kind", [ErrorKind.IN_USE, ErrorKind.NOT_RUNNING, ErrorKind.FAILED])
+async def test_refusal_that_may_pass_is_not_final(kind):
+    response = await refused_action(Request({"type": "http"}), ExpectedError("no").of_kind(kind))
+    assert "is_final" not in json.loads(bytes(response.body))
+
+
+async def test_duplicate_iqn_is_an_error_of_its_field(tmp_path):
+    other = f"{TARGET}2"
+    async with serving_web_api(tmp_path, disks=DISKS, targets={TARGET: {}, other: {}}) as page:
+        _, refusal = await page.ask(body={"action": "change-target", "name": other, "iqn": TARGET})
+        assert [field["name"] for field in refusal["fields"]] == ["iqn"]
 
 
 async def test_preview_lists_all_portals_on_an_address(tmp_path):

@@ -156,7 +156,21 @@ async def test_tree_shows_the_position_and_a_dialog_uses_its_time_zone(tmp_path,
             await expect(page.locator("tbody .tree")).to_have_text(nodes)
             created = await row_of(page, "patch").get_by_role("cell").first.inner_text()
             await press(row_of(page, "patch"), "Restore")
-            await expect(page.get_by_role("dialog")).to_contain_text(f"created {created}")
+            dialog = page.get_by_role("dialog")
+            await expect(dialog).to_contain_text(f"created {created}")
+            await press(dialog, "Cancel")
+
+            await press(page.get_by_role("row", name=re.compile("^base")), "Delete")
+            await expect(dialog).to_contain_text("several branches")
+            await expect(dialog.get_by_role("button", name="Try again")).to_have_count(0)
+            await press(dialog, "Cancel")
+
+            await press(row_of(page, "patch"), "Delete")
+            await expect(dialog.locator(".changes")).to_be_visible()
+            await succeeds("disk", "delete-snapshot", "patch", "data", "--config", lab.config)
+            await dialog.locator("button.main").click()
+            await expect(dialog).to_contain_text("no such snapshot")
+            await expect(dialog.get_by_role("button", name="Try again")).to_have_count(0)
 
 
 @pytest.mark.timeout(300)

@@ -17,7 +17,7 @@ import { drawMessages, drawProgress } from "../parts/progress.js";
 import { signInForm } from "../parts/sign_in.js";
 import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
-import { FEW_WARNINGS, firstFew, icon, withCode } from "../widgets.js";
+import { icon, withCode } from "../widgets.js";
 import { remedyForms, withoutCommands } from "./catalog.js";
 import { drawChangeOfDisks, drawChanges } from "./changes.js";
 import { clearConfirmation, showConfirmation } from "./confirmation.js";
@@ -374,11 +374,11 @@ function submit(element, fields, testFlag) {
 const STEPS = {
   closed: () => null,
 
-  wait({ title, error, isBusy, retry }) {
+  wait({ title, error, isBusy, retry, advice }) {
     return [
       heading(title),
       !isBusy && [drawError(error), drawAdvice()],
-      buttons(error && retry && h("button.main", { onclick: () => retry(), disabled: isBusy }, "Try again"), cancel()),
+      buttons(error && retry && h("button.main", { onclick: () => retry(), disabled: isBusy }, advice.isFinal ? "Back" : "Try again"), cancel()),
     ];
   },
 
@@ -437,7 +437,7 @@ const STEPS = {
       h("div.effects", { key: "effects" },
         isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
         form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
-        firstFew("div.notes", warnings.map(drawNote), FEW_WARNINGS)),
+        drawNotes("div.notes", warnings)),
       buttons(
         form.can_force && (harmful.length > 0 || isPreviewForced) && h("label.check", { key: "force" },
           h("input", { type: "checkbox", checked: isPreviewForced, "aria-disabled": isBusy && "true", onclick: ignoreIfBusy, onchange: force }),
@@ -481,8 +481,8 @@ const STEPS = {
     return [
       errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
       drawError(errors.join("\n")),
-      firstFew("div.notes.caution", warnings.map(drawNote), FEW_WARNINGS),
-      firstFew("div.notes", results.map(drawNote)),
+      drawNotes("div.notes.caution", warnings),
+      drawNotes("div.notes", results),
       password && drawSecret(password, request),
       rescan(request),
       h("div.equivalent", h("h3", "Equivalent command"), lines(command)),
@@ -500,19 +500,20 @@ function heading(content) {
   return h("h2", { id: "act", tabindex: -1 }, content);
 }
 
-function drawNote(text) {
-  return h("p", withCode(shorten(sentence(text))));
+// These are never collapsed, because any of them may be a warning.
+function drawNotes(tag, texts) {
+  return texts.length > 0 && h(tag, texts.map((text) => h("p", withCode(shorten(sentence(text))))));
 }
 
 function drawError(text) {
   if (!text) return null;
   const message = withoutCommands(text.replace(`${model.status.server.config}: `, ""), current.advice.actions);
-  return h("p.complaint", { role: "alert" }, sentence(message));
+  return h("p.complaint", { role: "alert" }, withCode(sentence(message)));
 }
 
 // Show why a preview cannot be applied.
 function drawObstacles({ harmful, silent_sessions: silent }) {
-  if (!silent) return firstFew("div.complaint", harmful.map((text) => h("p", shorten(sentence(text)))));
+  if (!silent) return drawNotes("div.complaint", harmful);
   const hosts = new Intl.ListFormat("en").format(silent.initiators.map(nameOf));
   return h("p.complaint", { key: "silent" },
     `The sessions of ${hosts} are not responding. You can restore when they have timed out, within ${silent.closes_in_s} s.`);
@@ -527,16 +528,17 @@ function drawAdvice() {
   ];
 }
 
-// Show the new secret, and the connection commands that include it.
-function drawSecret({ user, secret, file }, { target, secret: typed }) {
-  if (typed) return connectCommands(model.status, target, { secret: typed });
+// Show the new secret, and the connection commands. They omit a node's own secret, because they may have another CHAP user.
+function drawSecret({ user, secret, file }, { target, initiator, secret: typed }) {
+  const commands = () => connectCommands(model.status, target, initiator ? {} : { secret: typed ?? secret });
+  if (typed) return commands();
   return [
     h("dl.secret",
       h("dt", "CHAP user"), h("dd", h("code", user)),
       h("dt", "CHAP secret"),
       h("dd", secret ? [lines(secret), h("p.soft", `The server stores it in ${file}. After you sign in with the password, the target's connection commands can show it again.`)]
         : `It is stored in ${file} on the server. It is shown only over HTTPS or on the server itself.`)),
-    secret && target && connectCommands(model.status, target, { secret }),
+    secret && target && commands(),
   ];
 }
 

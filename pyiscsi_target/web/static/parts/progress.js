@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { bytes, capitalized, sentence } from "../format.js";
-import { FEW_WARNINGS, firstFew } from "../widgets.js";
+import { withCode } from "../widgets.js";
 
 export function isActive({ state }) {
   return state === "running" || state === "cancelling";
@@ -19,8 +19,9 @@ export function drawProgress({ action, state, progress }) {
 }
 
 export function drawMessages({ warnings, output, errors }) {
+  const paragraph = (text) => h("p", withCode(sentence(text)));
   return h("div.messages", { key: "messages", role: "status" },
-    errors.map((text) => h("p", sentence(text))),
-    firstFew("div.caution", warnings.map((text) => h("p", sentence(text))), FEW_WARNINGS),
-    firstFew("div", output.map((text) => h("p.soft", sentence(text)))));
+    errors.map(paragraph),
+    warnings.length > 0 && h("div.caution", warnings.map(paragraph)),
+    output.length > 0 && h("div.soft", output.map(paragraph)));
 }
