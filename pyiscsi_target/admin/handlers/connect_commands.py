@@ -4,7 +4,7 @@ import platform
 import re
 import shlex
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from ipaddress import ip_address
 
 from ...config.iscsi_names import QEMU_IQN
@@ -20,6 +20,7 @@ from ...server.local_addresses import (
     specific_endpoints,
 )
 from ...server.running_config import RunningConfig
+from ...util.long_lists import join_abbreviated
 from ...util.printable import one_line
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
@@ -35,7 +36,7 @@ _PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
 
 @dataclass(frozen=True, slots=True)
 class _System:
-    """The commands for one operating system."""
+    """The commands for one operating system, and for all initiators or those in the `title`."""
 
     name: str
     title: str
@@ -100,7 +101,7 @@ def closed_target_lines(
         yield f"# Every user of this machine can connect, but no other machine ({User.OWN})."
     if (own := _own_user_portal(target, portal)) is not None:
         yield "# QEMU"
-        yield _qemu(_location(own), name, target)
+        yield _qemu(_location(own), name, target, suggested_chap(target)[1])
     host = address(portal.host) if portal.host in _WILDCARDS else portal.host
     if host == "localhost" or ip_address(host).is_loopback:
         return
@@ -231,22 +232,36 @@ def _instructions(
         for allowed in target.initiators
         if allowed.address is not User.OWN
     )
-    windows = _windows(name, portal, login, has_two_gateways)
-    linux = _linux(name, location, login, has_two_gateways)
-    qemu = _qemu(location, name, target)
+    qemu_location = location
     qemu_title = "QEMU" if allows_qemu else f'QEMU, after you allow "{QEMU_IQN} at ITS_ADDRESS"'
     if own_user_portal is not None and not allows_qemu:
-        qemu = _qemu(_location(own_user_portal), name, target)
+        qemu_location = _location(own_user_portal)
         qemu_title = "QEMU, on the server, as the server's user or root"
     if "Data" in digests:
         qemu_title = "QEMU, after you set data_digest to offered, because it has no data digests"
     condition = "" if allows_others(target) else ", after you allow the node"
-    systems = [
-        _System("Windows", f"Windows PowerShell, as administrator{condition}", [*windows]),
-        _System("Linux", f"Linux, as root, with open-iscsi{condition}", [*linux]),
-        _System("QEMU", qemu_title, [qemu]),
-    ]
+    systems = []
+    for whom, variant in _variants(target, login).items():
+        windows = [*_windows(name, portal, variant, has_two_gateways)]
+        linux = [*_linux(name, location, variant, has_two_gateways)]
+        systems += [
+            _System("Windows", f"Windows PowerShell, as administrator{condition}{whom}", windows),
+            _System("Linux", f"Linux, as root, with open-iscsi{condition}{whom}", linux),
+            _System("QEMU", qemu_title + whom, [_qemu(qemu_location, name, target, variant.chap)]),
+        ]
     return _Instructions(systems, notes, secret_note)
+
+
+def _variants(target: TargetConfig, login: _Login) -> dict[str, _Login]:
+    """Return the logins by the end of their title. CHAP fails for a node that has no secret."""
+    with_secret = [str(rule) for rule in target.initiators if rule.chap]
+    if target.chap or len(with_secret) in (0, len(target.initiators)):
+        return {"": login}
+    names = one_line(join_abbreviated(with_secret, _MAX_OWN_SECRETS))
+    return {
+        f", only for {names} (with CHAP)": login,
+        ", for the other nodes (without CHAP)": replace(login, chap=None),
+    }
 
 
 def _own_secret_notes(target: TargetConfig) -> list[str]:
@@ -323,10 +338,9 @@ def _linux_chap(record: str, section: str, chap: ChapConfig) -> Iterator[str]:
         yield f"{record} -o update -n {section}.auth.{key} -v {shlex.quote(value)}"
 
 
-def _qemu(location: str, name: str, target: TargetConfig) -> str:
+def _qemu(location: str, name: str, target: TargetConfig, chap: ChapConfig | None) -> str:
     """Return a qemu-img command. libiscsi does not percent-decode the user name in a URL."""
     url = f"{location}/{name}/{min(target.luns, default=0)}"
-    _, chap = suggested_chap(target)
     variables = ""
     if chap is not None and _PLAIN.fullmatch(chap.user):
         url = f"{chap.user}%SECRET@{url}"

@@ -118,7 +118,19 @@ def test_commands_include_the_chap_user_of_an_initiator_rule(tmp_path):
     target = TargetConfig.model_validate({"initiators": rules})
     lines = [*connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])]
     assert f"# SECRET is in {file}, for {NAME}" in lines
-    assert any("-ChapUsername node" in line for line in lines)
+    windows = [line for line in lines if line.startswith(("# Windows", "Connect-IscsiTarget"))]
+    own_title, with_chap, other_title, without_chap = windows
+    assert NAME in own_title
+    assert "-ChapUsername node" in with_chap
+    assert "other nodes" in other_title
+    assert "Chap" not in without_chap
+    assert ["SECRET" in line for line in lines if "qemu-img" in line] == [True, False]
+
+    for settings in ({"initiators": rules[1:]}, {"initiators": rules, "chap": chap}):
+        target = TargetConfig.model_validate(settings)
+        lines = [*connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])]
+        (command,) = (line for line in lines if line.startswith("Connect-IscsiTarget"))
+        assert "-ChapUsername node" in command
 
 
 @pytest.mark.parametrize(

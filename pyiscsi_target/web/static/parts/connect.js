@@ -4,7 +4,7 @@ import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
 import { list, sentence } from "../format.js";
 import { configVersion } from "../model.js";
-import { nameOf } from "../names.js";
+import { nameOf, shorten } from "../names.js";
 import { resource } from "../resources.js";
 import { account, passwordField, passwordForm, sendPassword } from "./sign_in.js";
 
@@ -36,14 +36,13 @@ export function connectCommands(status, target, { secret: given } = {}) {
   const { value, error, isOutdated } = resource(`api/connect?${new URLSearchParams({ target, host: location.hostname })}`, configVersion(status));
   // Commands from before a change, such as enabling CHAP, would be copied and then fail.
   if (isOutdated) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
-  const { title, commands } = value.systems.find(({ name }) => name === selected);
+  const systems = Map.groupBy(value.systems, ({ name }) => name);
   const inserts = /^[\w.-]+$/.test(secret ?? ""); // other secrets need different quoting in each shell
   const withSecret = (command) => (inserts && !DISCOVERY.test(command) ? command.replace(PLACEHOLDER, secret) : command);
   return h("div.connect",
-    h("div.segments", { role: "group", "aria-label": "Operating system" }, value.systems.map(({ name }) =>
+    h("div.segments", { role: "group", "aria-label": "Operating system" }, [...systems.keys()].map((name) =>
       h("button", { type: "button", "aria-pressed": String(name === selected), onclick: () => { selected = name; redraw(); } }, name))),
-    h("p.soft", title),
-    lines(commands.map(withSecret).join("\n")),
+    systems.get(selected).map(({ title, commands }) => [h("p.soft", shorten(title)), lines(commands.map(withSecret).join("\n"))]),
     value.notes.filter((note) => !(inserts && note === value.secret_note)).map((note) => h("p.soft", sentence(note))),
     !given && value.secret_note && revealSecret(target, key));
 }
