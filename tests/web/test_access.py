@@ -1,5 +1,7 @@
 """The manual's way from a network rule to named nodes with CHAP, in the web UI."""
 
+import re
+
 import pytest
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
@@ -47,11 +49,21 @@ async def test_network_is_replaced_by_a_node_with_a_secret(tmp_path, browser, wi
             assert await accessibility_violations(page) == []
             assert not await logs_in(server, NODE)
             assert await logs_in(server, STRANGER)
+            commands = page.get_by_role("region", name="Connect an initiator")
+            order = r"only for node1.*ONEWAYCHAP.*for the other nodes.*Connect-IscsiTarget"
+            await expect(commands).to_contain_text(re.compile(order, re.DOTALL))
+            assert (await commands.inner_text()).count("ONEWAYCHAP") == 1
             await press(allowed.get_by_role("row").filter(has_text=NETWORK), "Remove")
             await complete(page)
             await expect(allowed).not_to_contain_text("has no effect")
             assert await logs_in(server, NODE, Credentials("initiator", SECRET.encode()))
             assert not await logs_in(server, STRANGER)
+            await expect(page.get_by_role("region", name="Alerts")).to_contain_text(STRANGER)
+            await press(allowed, "Add initiator")
+            await press(page.get_by_role("dialog"), f"Add {STRANGER}")
+            await expect(page.get_by_role("dialog").get_by_label("IQN")).to_have_value(STRANGER)
+            assert await accessibility_violations(page) == []
+            await press(page, "Cancel")
             await press(allowed.get_by_role("row").filter(has_text=NODE), "Clear secret")
             await complete(page)
             assert await logs_in(server, NODE)

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
-from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import complete, expect, go_to, open_page, press
 from tests.support.frontends.commands import change, succeeds
@@ -78,23 +78,38 @@ async def test_only_the_former_target_is_preselected(tmp_path, browser):
     assert (targets[TARGET].luns, targets[OTHER].luns) == ({}, {0: "data"})
 
 
-async def test_checklist_resets_the_unit_and_asks_which_target(tmp_path, browser):
+async def test_checklist_resets_the_unit_and_follows_the_newest_target(tmp_path, browser):
     file = tmp_path / "config.toml"
-    async with administering(browser, tmp_path, {}) as (_, page):
+    async with administering(browser, tmp_path, {}) as (server, page):
         form = page.get_by_role("form", name="Create disk")
         await submit(page, "Create disk", {"Name": "quorum", "Size": "512 MiB"})
         await expect(form.get_by_label("Size")).to_be_empty()
         await expect(form.get_by_label("Unit")).to_have_value("GiB")
 
+        await form.get_by_label("Name").fill("meant for the first target")
         await change(file, "target", "add", OTHER, "--allow", NODES[1])
-        await expect_no_choice(page.get_by_role("form", name="Allow nodes"))
-        await expect_no_choice(form)
-        await form.get_by_label("Target").select_option(OTHER)
+        checklist = page.get_by_role("region", name="Set up shared storage")
+        await expect(checklist).to_contain_text("apply to the newest target, other")
+        await expect(form.get_by_label("Name")).to_be_empty()
+        await expect(checklist.locator("li", has_text="Add disks")).to_have_class("next")
+        await expect(checklist.get_by_role("link", name="quorum")).to_have_count(0)
         await submit(page, "Create disk", {"Name": "data", "Size": "100"})
         await expect(form.get_by_role("status")).to_contain_text('"data"')
         config = load_config(file)
         assert config.disks["data"].size_bytes == 100 << 30
         assert config.targets[OTHER].luns == {0: "data"}
+
+        portal, step = Portal(*server.address), checklist.locator("li", has_text="Connect the")
+        with pytest.raises(LoginRefused):
+            await Session.connect(portal, OTHER, Initiator(NODES[0]))
+        await expect(page.get_by_role("region", name="Alerts")).to_contain_text(f"target {OTHER}")
+        async with Session.connect(portal, OTHER, Initiator(NODES[1])):
+            await expect(step).to_have_class("done")  # although the first target lacks its nodes
+            await press(checklist, f"Add {NODES[0]}")
+            await expect(checklist.get_by_label("IQN")).to_have_value(NODES[0])
+            await press(checklist, "Allow nodes")
+            async with Session.connect(portal, TARGET, Initiator(NODES[0])):
+                await expect(step).to_contain_text("Connected: node2. Waiting for: node1")
 
 
 async def test_checklist_forgets_a_replaced_secret_and_a_removed_target(tmp_path, browser):
@@ -137,7 +152,11 @@ async def test_checklist_previews_a_lockout_and_a_node_gets_its_own_secret(tmp_p
 async def test_new_setup_link_works_in_the_tab_that_asks_for_the_password(tmp_path, browser):
     with serving(Setup(DISKS, server=WEB), tmp_path) as server:
         web_url(server)
-        async with open_page(browser, await setup_link(tmp_path)) as page:
+        replaced, link = await setup_link(tmp_path), await setup_link(tmp_path)
+        async with open_page(browser, replaced) as page:
+            await expect(page.locator("main")).to_contain_text("has been replaced")
+            await expect(page.get_by_label("New password")).to_have_count(0)
+            await page.goto(link)
             await set_password(page)
             await page.get_by_role("link", name="Account").click()
             await press(page, "Sign out")
@@ -156,6 +175,15 @@ async def test_account_view_notices_an_ended_sign_in_and_checks_tokens(tmp_path,
             await set_password(page)
             await page.get_by_role("link", name="Account").click()
             await expect(page.locator("main")).to_contain_text("You are signed in")
+            await page.route("**/api/**", lambda route: route.abort())
+            await press(page, "Sign out")
+            await expect(page.get_by_role("alert")).to_contain_text("not responding")
+            await page.unroute("**/api/**")
+            await page.evaluate(
+                "document.dispatchEvent(new Event('visibilitychange'))"
+            )  # reconnects
+            await expect(page.get_by_role("alert")).to_have_count(0)
+
             await other.locator("a.account").click()
             await other.get_by_label("Password").fill(PASSWORD)
             await press(other, "Sign in")

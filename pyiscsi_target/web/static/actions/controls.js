@@ -47,7 +47,13 @@ export function drawField(field, index, scope = "field") {
   return h("div", { key: field.key ?? name, class: classes.filter(Boolean).join(" ") },
     h("label", { for: id, id: `${id}-label` }, label, isOptional(field) && h("span.soft", " (optional)")),
     drawControl(field, common),
+    field.offers?.length > 0 && h("div.offers", h("span.soft", "Recently denied:"), [...new Set(field.offers)].map(drawOffer)),
     notes);
+}
+
+function drawOffer(entry) {
+  const addTo = (list) => { list.value = `${list.value}\n${entry}`.trim(); };
+  return h("button", { type: "button", onclick: ({ target }) => addTo(target.parentNode.previousSibling) }, `Add ${entry}`);
 }
 
 function isOptional({ options, switch: states, isRow, required, label }) {

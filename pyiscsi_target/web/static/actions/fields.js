@@ -4,6 +4,7 @@
 //
 //   options, checkBoxes, multiple, unit, suggestions   the kind of control; the default is a text field
 //   switch         the values for `on` and `off`. If it `isGate`, off hides the rest of its group
+//   offers         entries that buttons add to its list
 //   isRow          the control is next to the label
 //   mustChoose     none of its options is selected at first
 //   isAlwaysSent   it is sent even if it was not edited
@@ -91,7 +92,9 @@ const CHOICES = {
 
   "description": ({ description }) => ({ value: description ?? "", required: false, sendsEmpty: true }),
 
-  "initiators": () => ({
+  "initiators": ({ model, target }) => ({
+    offers: model.status.alerts.filter((alert) => !target || !alert.target || alert.target === target)
+      .flatMap(({ actions }) => actions ?? []).filter(({ action }) => action === "admit").map((remedy) => remedy.arguments.initiator),
     hint: "One per line: an IQN, the DNS name of a Windows node, an IP address or a network.",
     placeholder: "node1.example.com\nnode2.example.com",
   }),

@@ -87,7 +87,7 @@ async function run(form, values, onDone) {
     }
   } catch (error) {
     if (error instanceof Unauthorized) continueInDialog(form, values);
-    else result = { error: error instanceof Unreachable ? "The server is not responding." : error.message, fieldErrors: error.fields };
+    else result = { error: error instanceof Unreachable ? "The server did not respond." : error.message, fieldErrors: error.fields };
   }
   runs.set(action, result);
   invalidate();

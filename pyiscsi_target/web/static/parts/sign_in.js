@@ -3,8 +3,9 @@
 import { drawField } from "../actions/controls.js";
 import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
-import { checkToken, hasSignIn, send, setSignIn, setToken, tokenRole, wasTokenRejected } from "../feed.js";
+import { Unreachable, checkToken, hasSignIn, send, setSignIn, setToken, tokenRole, wasTokenRejected } from "../feed.js";
 import { onServer, quoted, sentence, setInContainer } from "../format.js";
+import { withCode } from "../widgets.js";
 
 const PATH = "api/sign-in";
 const SETUP = "pyiscsi-target setup link";
@@ -12,7 +13,8 @@ const DEVICE = "pyiscsi-target device"; // outlasts a sign-in, and grants no acc
 
 // The response to GET api/sign-in. It is null if the server has no password support, as in the demo.
 export let account = null;
-let attempt = {}; // the last submission: its `form`, `isBusy` and `error`
+let attempt = {}; // the last submission: its `form`, `isBusy` and `error`, and whether the server `wasDown`
+let linkError = null; // why the server rejects the setup link
 let prefersToken = false;
 let hasEnteredToken = false;
 
@@ -23,12 +25,23 @@ function forgetError() {
   redraw();
 }
 
+export function forgetOutage() {
+  if (attempt.wasDown) forgetError();
+}
+
 export async function loadAccount() {
   account = await send("GET", PATH).catch(() => account);
   setInContainer(account?.in_container);
   if (account) await checkToken();
+  if (hasSetupLink() && account?.is_secure) await checkSetupLink();
   if (tokenRole === "admin") prefersToken = false; // no other token would permit more
   redraw();
+}
+
+// The server checks the link before the password, and never accepts an empty one.
+async function checkSetupLink() {
+  const refusal = await send("POST", PATH, { password: "", setup: sessionStorage.getItem(SETUP) }).catch((error) => error);
+  linkError = refusal.status === 403 ? refusal.message : null;
 }
 
 // Store the token of a setup link and remove it from the address bar. Return whether there was one.
@@ -53,6 +66,7 @@ function useSetupLink(link) {
     sessionStorage.removeItem(SETUP);
   }
   attempt = {};
+  linkError = null;
   redraw();
 }
 
@@ -82,7 +96,7 @@ export function passwordForm(key, submit, content, verb, ...buttons) {
       form.reset();
       attempt = {};
     } catch (failure) {
-      attempt = { form: key, error: failure.message || "your sign-in has ended" };
+      attempt = { form: key, error: failure.message || "your sign-in has ended", wasDown: failure instanceof Unreachable };
       // The server rejects a weak new password with the status 400, and an incorrect one with 403.
       const wrong = form.elements[failure.field ?? (failure.status === 400 ? "new_password" : "password")];
       (wrong ?? form.querySelector("[type=password]"))?.select();
@@ -94,8 +108,7 @@ export function passwordForm(key, submit, content, verb, ...buttons) {
     // Password managers need a user name, and must not save a token as the password.
     key !== "token" && h("input", { hidden: true, autocomplete: "username", value: "admin" }),
     content,
-    error && h("p.complaint", { key: "error", role: "alert" },
-      sentence(error).split("`").map((part, index) => (index % 2 ? h("code", part) : part))),
+    error && h("p.complaint", { key: "error", role: "alert" }, withCode(sentence(error))),
     h("div.tools", { key: "buttons" }, h("button.main", { disabled: isBusy }, verb), buttons,
       isBusy && h("p.busy.soft", { role: "status" }, "Working…")));
 }
@@ -132,9 +145,9 @@ export function setupForm() {
   const leave = (text) => h("button", { type: "button", onclick: () => useSetupLink(null) }, text);
   const card = (...content) => h("div.card.sign-in", { key: "setup" }, content);
   if (!account) return card(heading, h("p.soft", "Connecting…"), h("div.tools", leave("Cancel")));
-  if (account.has_password) {
-    return card(h("h1", "This setup link is no longer valid"),
-      h("p", "The administrator password is already set."), h("div.tools", leave("Continue")));
+  if (account.has_password || linkError) {
+    const why = account.has_password ? "The administrator password is already set." : sentence(linkError);
+    return card(h("h1", "This setup link is no longer valid"), h("p", withCode(why)), h("div.tools", leave("Continue")));
   }
   if (!account.is_secure) return card(heading, insecureNote(), h("div.tools", leave("Continue")));
   const submit = async (values) => {
