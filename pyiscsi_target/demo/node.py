@@ -181,6 +181,7 @@ class Node:
         for key in await self.keys():
             if key & CHALLENGE:
                 await self._disk.preempt(self.key, key, TYPE)
+                self.other.registered = False
                 self.emit(story.DEFENDS)
 
     async def _write(self) -> None:

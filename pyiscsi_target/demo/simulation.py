@@ -197,7 +197,9 @@ class Simulation:
     async def _wait_for_fencing(self) -> None:
         """Wait until one node is fenced and the other has been writing for `Timing.alone_s`."""
         latest_s = self.scene.now_s() + RECOVERY_MAXIMUM_S
-        while self.scene.pending_takeover or all(node.registered for node in self.nodes.values()):
+        while self.scene.pending_takeover or all(
+            node.registered or node.challenging for node in self.nodes.values()
+        ):
             await self._wait(self.scene.timing.heartbeat_s / 2)
             expect(
                 self.scene.now_s() < latest_s, "the nodes did not finish arbitrating for the disk"

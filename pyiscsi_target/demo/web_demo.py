@@ -181,7 +181,8 @@ class WebDemo:
             if not simulation.is_ending:
                 simulation.finish()
         elif action == _OPEN:
-            if seed is not None and seed != self._run.seed and not simulation.is_controlled:
+            is_presented = simulation.is_controlled and self._run.outcome is None
+            if seed is not None and seed != self._run.seed and not is_presented:
                 self._restart(seed)
         elif action == _ANOTHER:
             self._restart(random.randint(0, SEED_MAXIMUM))

@@ -166,7 +166,14 @@ class TestIncidents:
                 return await execute(*arguments, **options)
 
         monkeypatch.setattr(Session, "execute", execute_in_no_time)
+        registered = []
+
+        def after_the_challenge():
+            scenario.at("good", "A", lambda: registered.append(scenario.b.registered))
+
+        scenario.at("wait", "B", after_the_challenge)
         outcome = await scenario.run(NETWORK)
+        assert registered == [False]  # as soon as the owner has removed the key
         assert outcome.results == [Kept("network", "A", "B")]
         transcript = [line.partition(":")[0] for line in scenario.transcript[5:-1]]
         assert transcript == [

@@ -103,6 +103,8 @@ async def test_presenter_takes_control_before_the_run_starts_and_finishes_it(ser
     demo = await page.until(lambda demo: demo["outcome"])
     last_record = demo["nodes"][0]["last_record"]
     assert demo["outcome"] == [f"All {last_record} records are on the disk, unchanged."]
+    await page.press("open", seed=7)
+    assert stage.report()["seed"] == 7
     running.cancel()
 
 
