@@ -39,6 +39,7 @@ ONLY_COPY_WARNING = (
 )
 
 _LIST_LISTENERS = {"linux": "ss -ltnp", "win32": "netstat -ano"}.get(sys.platform, "lsof -iTCP -P")
+_STOP_RIVAL = f"; stop the program that uses it (see `{_LIST_LISTENERS}`)"
 _HINTS = {
     errno.EMFILE: shell.advice(
         posix="; raise the open file limit: each disk needs two (ulimit -n, LimitNOFILE=)",
@@ -50,10 +51,9 @@ _HINTS = {
         " Windows has reserved it: see `netsh interface ipv4 show excludedportrange tcp`."
         f" {ONLY_COPY_WARNING}",
     ),
-    errno.EADDRINUSE: f"; stop the program that uses it (see `{_LIST_LISTENERS}`), which may be an"
-    " earlier server for this config if the drive with its state directory was mounted after it"
-    " started; or choose another port: `portals` in the config (--portal is only for"
-    f" `serve IMAGE`). {ONLY_COPY_WARNING}",
+    errno.EADDRINUSE: f"{_STOP_RIVAL}, which may be an earlier server for this config if the drive"
+    " with its state directory was mounted after it started; or choose another port: `portals` in"
+    f" the config (--portal is only for `serve IMAGE`). {ONLY_COPY_WARNING}",
 }
 _MISSING_HINT = "; use a local address, or 0.0.0.0 for all of them"
 _LATER = "; the server will listen on it as soon as it appears"
@@ -189,7 +189,8 @@ class Portals:
     Local addresses can appear late or disappear for a while, which `watch` tracks.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_running: bool = False) -> None:
+        self._is_running = is_running  # if so, a port in use is no sign of an earlier server
         self.open: list[Portal] = []  # the reachable portals in config order, updated in place
         self.missing: dict[Endpoint, str] = {}  # the unreachable portals, with the reason
         self._wanted: dict[str, Portal] = {}  # by endpoint, see `distinct_keys`
@@ -216,15 +217,15 @@ class Portals:
                 self._prepared[key] = bind(endpoint, leaving, listens=bool(leaving))
             except OSError as error:
                 if not is_missing(error):
-                    refused[endpoint] = _reason(endpoint, error)
+                    refused[endpoint] = self._reason(endpoint, error)
                 elif key not in self._wanted:
-                    missing[endpoint] = _reason(endpoint, error)
+                    missing[endpoint] = self._reason(endpoint, error)
         if not refused:
             for key, bound in self._prepared.items():
                 try:  # listen last, so that no initiator reaches a server that is about to exit
                     bound.listen(BACKLOG)
                 except OSError as error:
-                    refused[wanted[key]] = _reason(wanted[key], error)
+                    refused[wanted[key]] = self._reason(wanted[key], error)
         is_reached = self._prepared or self.listeners.keys() & wanted.keys()
         hint = _LATER if is_reached else _MISSING_HINT
         wrong = {endpoint: f"{why}{hint}" for endpoint, why in missing.items()}
@@ -256,6 +257,7 @@ class Portals:
         Returns `open`. Raises PortalError if the server is stopping.
         """
         self._require_open()
+        self._is_running = True
         before, self._accept = self._wanted, accept
         self._wanted = {
             key: before.get(key) or Portal(endpoint, tag)
@@ -302,7 +304,7 @@ class Portals:
             try:
                 self._listen(key, bind(portal.endpoint))
             except OSError as error:
-                self._miss(portal.endpoint, _reason(portal.endpoint, error))
+                self._miss(portal.endpoint, self._reason(portal.endpoint, error))
         self.open[:] = [self.listeners[key].portal for key in self._wanted if key in self.listeners]
 
     def _listen(self, key: str, listening: socket.socket) -> None:
@@ -311,6 +313,15 @@ class Portals:
         portal = self._wanted[key] = Portal(bound_endpoint(endpoint, listening), tag)
         self.listeners[key] = PortalListener(portal, listening, self._accept)
         log_event(_log, logging.INFO, "listening", portal=portal.endpoint, tag=tag)
+
+    def _reason(self, endpoint: Endpoint, error: OSError) -> str:
+        if is_missing(error) and endpoint.host == "::":
+            return "IPv6 is not available on this machine"
+        if is_missing(error):
+            return "this machine does not have the address"
+        if error.errno == errno.EADDRINUSE and self._is_running:
+            return f"{error.strerror}{_STOP_RIVAL}, or choose another port"
+        return f"{error.strerror or error}{_HINTS.get(error.errno or 0, '')}"
 
     def _miss(self, endpoint: Endpoint, reason: str) -> None:
         if self.missing.get(endpoint) == reason:
@@ -339,14 +350,6 @@ def _describe_refusals(reasons: Mapping[Endpoint, str]) -> str:
     for endpoint, why in reasons.items():
         portals.setdefault(why, []).append(f"portal {endpoint}")
     return "; ".join(f"{' and '.join(names)}: {why}" for why, names in portals.items())
-
-
-def _reason(endpoint: Endpoint, error: OSError) -> str:
-    if is_missing(error) and endpoint.host == "::":
-        return "IPv6 is not available on this machine"
-    if is_missing(error):
-        return "this machine does not have the address"
-    return f"{error.strerror or error}{_HINTS.get(error.errno or 0, '')}"
 
 
 def bound_endpoint(endpoint: Endpoint, listening: socket.socket) -> Endpoint:

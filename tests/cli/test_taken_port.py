@@ -46,6 +46,18 @@ async def test_check_warns_for_each_kind_of_port(tmp_path, taken):
         assert ONLY_COPY_WARNING in await fails("check", tmp_path / "config.toml", status=1)
 
 
+async def test_running_server_is_not_suspected_of_having_a_new_port(tmp_path, taken):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path), tmp_path):
+        config_of(tmp_path, server={"portals": [str(taken)]})
+        outputs = [await fails(command, file, status=1) for command in ("check", "reload")]
+        config_of(tmp_path, server={"web": str(taken)})
+        outputs.append(await fails("check", file, status=1))
+    for output in outputs:
+        assert str(taken) in output
+        assert "state directory" not in output
+
+
 def test_failed_start_warns_once_for_all_portals(taken):
     endpoints = [taken, Endpoint("0.0.0.0", taken.port)]
     with pytest.raises(PortalError) as raised:

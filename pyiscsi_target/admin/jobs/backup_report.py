@@ -223,6 +223,7 @@ def kept_backups(
     for images in copies_by_identity(backups):
         last, removed = images[0], is_removed(images[0], current)
         can_release = True
+        is_spared = all(owners[copy.backup] is not Owner.THIS_SERVER for copy in images)
         if not removed and (
             last.disk in manifest.excluded or (last.backup is newest and last.is_good)
         ):
@@ -242,7 +243,7 @@ def kept_backups(
             about = f'{"an earlier" if last.disk in current else "the removed"} disk "{last.disk}"'
             words = ("backups", "forget", file, str(folder), "--disk", last.disk)
             remedy = f"If you no longer need them, run `{command_line(*words)}`."
-            if all(owners[copy.backup] is not Owner.THIS_SERVER for copy in images):
+            if is_spared:
                 can_release = False
                 remedy = "If you no longer need them, delete these backups."
         elif last.seed is None:
@@ -251,6 +252,8 @@ def kept_backups(
         else:
             about = f'disk "{last.disk}", of which the newest backup has no good copy'
             remedy = "They expire when the disk is backed up again."
+            if is_spared:
+                remedy = "Back the disk up again before you delete them."
         if kept := [
             copy.backup.path.name for copy in best_copies(images, keep) if copy.backup is not newest
         ]:

@@ -29,6 +29,7 @@ from ...util.printable import one_line
 TIMEOUT_S = 60.0  # for a delivery process to finish
 ENTRIES_MAX = 20  # per notification
 _SUBJECT_LENGTH = 120
+_TIMED_OUT = 124  # the exit status that timeout(1) uses
 _OUTPUT_LENGTH = 500  # characters of a program's output that are shown
 _OUTPUT_BYTES = 1 << 16  # bytes of a program's output that are kept
 _OUTPUT_GRACE_S = 1.0  # after the program exits; a background child may keep its pipe open
@@ -101,6 +102,8 @@ class Delivery:
         command = *python, "-m", f"{__package__}.apprise_process"
         data = json.dumps({**request, "messages": messages}).encode()
         status, output, failure = self._run(command, data, {}, subprocess.DEVNULL)
+        if status == _TIMED_OUT:
+            failure = f"the service did not respond within {TIMEOUT_S:.0f} s"
         why = failure or f"the process exited with status {status}; check that Apprise is installed"
         for line in reversed(output.splitlines()):
             with suppress(ValueError):  # the process may have been killed in mid-line
@@ -136,7 +139,8 @@ class Delivery:
                 process.wait()
             self._processes.discard(process)
         pipes.join(_OUTPUT_GRACE_S)
-        return 124 if failure else process.returncode, _decode(bytes(output)).strip(), failure
+        status = _TIMED_OUT if failure else process.returncode
+        return status, _decode(bytes(output)).strip(), failure
 
 
 def reason_of(failures: Mapping[str, str]) -> str:

@@ -1,6 +1,7 @@
 """What Apprise sends, and why it fails. Messages go only to loopback servers of the test."""
 
 import json
+import socket
 import socketserver
 import time
 
@@ -73,6 +74,12 @@ def test_a_slow_webhook_has_not_failed():
 
     with receiving(Slow) as hook:
         assert not send(f"http://127.0.0.1:{hook.port}/")
+
+
+def test_a_webhook_that_does_not_respond_is_reported_as_such(monkeypatch):
+    monkeypatch.setattr(f"{Delivery.__module__}.TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert "did not respond" in send(f"http://127.0.0.1:{silent.getsockname()[1]}/")
 
 
 def test_a_password_need_not_be_ascii(tmp_path):

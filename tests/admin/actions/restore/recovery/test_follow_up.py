@@ -9,8 +9,8 @@ from pyiscsi_target.backup.catalog import moved_destinations
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.web_api import serving_web_api
-from tests.support.storage.backups import Lab, run
-from tests.support.storage.losses import Loss
+from tests.support.storage.backups import Lab, damage, run
+from tests.support.storage.losses import NEW, Loss
 
 
 def with_two_jobs(directory, first="nightly", second="weekly"):
@@ -93,3 +93,18 @@ def test_disks_of_a_lost_server_are_not_offered_for_release(tmp_path, loss):
         lab.back_up()
         assert ["delete" in entry["remedy"] for entry in kept()] == [True, True]
         assert "restore that server first" not in run(*forget)
+
+
+@pytest.mark.slow
+def test_spared_copies_are_not_said_to_expire(tmp_path):
+    lab = Loss(tmp_path)
+    lab.change("a")
+    lab.back_up("--full", "--format", "raw")
+    damage(next(lab.backups()[-1].rglob("a.img")), NEW)
+    run("backups", "verify", lab.config, lab.destination, status=1)
+    assert "They expire" in run("backups", "list", lab.config, lab.destination)
+    lab.lose("a", "b")
+    lab.recover("--copies", "newest")
+    listed = run("backups", "list", lab.config, lab.destination)
+    assert "Retention spares" in listed
+    assert "They expire" not in listed
