@@ -158,8 +158,8 @@ def _cached_despite_failover(config: Config) -> Iterator[Message]:
         if disk.write_cache and not (disk.read_only or disk.is_volatile):
             yield (
                 ("disks", name, "write_cache"),
-                "loses acknowledged writes at a failover (moves = true), and initiators do not"
-                " notice; remove it",
+                "loses acknowledged writes at a failover (moves = true), and the initiators that"
+                " were writing then get I/O errors until they restart; remove it",
             )
 
 

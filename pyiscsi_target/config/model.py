@@ -134,7 +134,7 @@ class Config(Section):
     def _without_cache_if_moved(
         cls, disks: dict[str, DiskConfig], info: ValidationInfo
     ) -> dict[str, DiskConfig]:
-        """Default to write-through with `moves`, because a failover silently drops cached data."""
+        """Default to write-through with `moves`, because a failover drops the cached data."""
         server = info.data.get("server")
         if not isinstance(server, ServerConfig) or not server.moves:
             return disks
