@@ -6,10 +6,14 @@ from typing import Literal, NamedTuple
 # A call site is where a decision is made, which these modules only serve.
 _PLUMBING = ("util/", "storage/file/engine/", "storage/file/file_mark.py")
 
-Extent = Literal["once", "file", "drive"]
-"""What fails: only the call, each later lookup and read of its file, or all calls to its drive."""
+Extent = Literal["once", "file", "drive", 2, 3, 4]
+"""What fails: only the call, each later lookup and read of its file, or all calls to its drive.
 
-EXTENTS: tuple[Extent, ...] = ("once", "file", "drive")
+A number is an *outage*: the drive fails that many calls in a row, and then works again.
+"""
+
+OUTAGES: tuple[Extent, ...] = (2, 3, 4)
+EXTENTS: tuple[Extent, ...] = ("once", "file", "drive", *OUTAGES)
 ERRNOS = (errno.EIO, errno.EHOSTDOWN)
 
 
@@ -48,7 +52,8 @@ class Fault(NamedTuple):
 
     def __str__(self) -> str:
         call = self.call
+        extent = f"{self.extent} calls" if self.extent in OUTAGES else self.extent
         return (
-            f"{errno.errorcode[self.errno]} ({self.extent}) for the {call.role}'s {call.function}"
+            f"{errno.errorcode[self.errno]} ({extent}) for the {call.role}'s {call.function}"
             f" of {call.path}, number {call.number} at {' < '.join(call.stack.split()[:7])}"
         )

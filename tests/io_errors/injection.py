@@ -4,7 +4,8 @@ It replaces the functions in `os`, and `open`, on which `pathlib`, `os.path`, `g
 build. Only calls for paths in the lab are affected. Each directory of the lab counts as a drive.
 
 A command, the server and the server's job workers share a switch file. Its first byte is the
-phase, and the rest is the path of the call that has failed, so a drive dies for all of them.
+phase, the second counts the failed calls of an outage, and the rest is the path of the call that
+has failed first, so a drive dies for all of them.
 """
 
 import builtins
@@ -109,10 +110,17 @@ class Injector:
     def _has_died(self, path, is_change):
         if self._switch[0] != TRIPPED:
             return False
-        failed = self._switch[1:].rstrip(b"\0").decode()
-        if self._fault["extent"] == "drive":
-            return _drive_of(path) == _drive_of(failed)
-        return self._fault["extent"] == "file" and path == failed and not is_change
+        failed = self._switch[2:].rstrip(b"\0").decode()
+        is_same_drive = _drive_of(path) == _drive_of(failed)
+        match self._fault["extent"]:
+            case "drive":
+                return is_same_drive
+            case "file":
+                return path == failed and not is_change
+            case int(length) if is_same_drive and self._switch[1] < length:
+                self._switch[1] += 1
+                return True
+        return False
 
     def _trips(self, function, path):
         if self._switch[0] != ARMED:
@@ -126,7 +134,8 @@ class Injector:
         if not wanted:
             _write(self._record, json.dumps(numbered).encode() + b"\n")
         elif numbered == wanted:
-            self._switch[1:] = path.encode().ljust(SWITCH_BYTES - 1, b"\0")
+            self._switch[2:] = path.encode().ljust(SWITCH_BYTES - 2, b"\0")
+            self._switch[1] = 1
             self._switch[0] = TRIPPED
             return True
         return False

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.client import Credentials, Initiator, Portal, Session
 from pyiscsi_target.storage.file.file_mark import file_mark
 from scripts.deletion import delete_tree, temporary_directory
 from tests.io_errors import injection
@@ -157,12 +157,18 @@ class Lab:
         await process.wait()
         return process
 
-    async def start_server(self, *, runs_jobs: bool = False) -> None:
+    async def start_server(self, config: str = "config.toml", *, runs_jobs: bool = False) -> None:
         """Wait until a new server is listening. If it exits instead, `server` remains None."""
-        server = await self._start(["serve", "config.toml"], "server", runs_jobs=runs_jobs)
+        server = await self._start(["serve", config], "server", runs_jobs=runs_jobs)
         await until(lambda: server.status is not None or "portals: " in server.stdout, "serve")
         if server.status is None:
             self.server = server
+
+    async def wait_until_idle(self) -> None:
+        """Wait for the work that a new server does in the background, and for its log."""
+        if (server := self.server) is not None:
+            # Work that passes between two threads can escape a single look.
+            await until(lambda: not any(server.is_busy for _ in range(3)), "the start")
 
     async def wait_for_reopening(self) -> None:
         """Wait until no disk is offline because of the fault. The server retries them by itself."""
@@ -188,10 +194,10 @@ class Lab:
         self.server = None
         await self._launcher.kill_all()
 
-    async def log_in(self, host: str) -> Session:
+    async def log_in(self, host: str, credentials: Credentials | None = None) -> Session:
         assert self.server is not None
         port = int(re.findall(r"portals: [\d.]+:(\d+)", self.server.stdout)[0])
-        initiator = Initiator(host, isid=b"\x40\0\0\0\0\1")
+        initiator = Initiator(host, isid=b"\x40\0\0\0\0\1", credentials=credentials)
         portal = Portal("127.0.0.1", port)
         return await Session.connect(portal, TARGET, initiator, timeout_s=TIMEOUT_S)
 

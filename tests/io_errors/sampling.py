@@ -2,11 +2,11 @@
 
 import errno
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from random import Random
 from zlib import crc32
 
-from tests.io_errors.faults import ERRNOS, EXTENTS, Call, Fault
+from tests.io_errors.faults import ERRNOS, EXTENTS, OUTAGES, Call, Fault
 from tests.io_errors.trials import Trials
 
 
@@ -26,6 +26,11 @@ def _any_fault(calls: list[Call], random: Random) -> Fault:
     return Fault(_one_of(calls, random), random.choice(EXTENTS), random.choice(ERRNOS))
 
 
+def _fixed_choice[T](site: str, choices: Sequence[T]) -> T:
+    """Choose by the site's function, so that an edit which moves its line changes nothing."""
+    return choices[crc32(site.rpartition(":")[2].encode()) % len(choices)]
+
+
 def focused_faults(trials: Trials) -> Iterator[Fault]:
     """Yield the faults that the scenario's `focus` describes."""
     functions = trials.scenario.focus.split()
@@ -33,8 +38,9 @@ def focused_faults(trials: Trials) -> Iterator[Fault]:
     # The last call has no later one that could make up for it.
     for group in _grouped(calls, lambda call: (call.stack, call.path)).values():
         yield Fault(group[-1], "once", errno.EHOSTDOWN)
-    for group in _grouped(calls, lambda call: call.site).values():
+    for site, group in _grouped(calls, lambda call: call.site).items():
         yield Fault(group[0], "drive", errno.EIO)
+        yield Fault(group[0], _fixed_choice(site, OUTAGES), errno.EIO)
         yield Fault(group[-1], "file", errno.EHOSTDOWN)
 
 
@@ -50,8 +56,7 @@ class Sampler:
         for site, calls in _grouped(trials.calls, lambda call: call.site).items():
             if not self._tried[site]:
                 self._tried[site] += 1
-                errno_index = crc32(site.rpartition(":")[2].encode()) % len(ERRNOS)
-                yield Fault(calls[0], "once", ERRNOS[errno_index])
+                yield Fault(calls[0], "once", _fixed_choice(site, ERRNOS))
 
     def at_rare_sites(self, trials: Trials, count: int) -> Iterator[Fault]:
         """Yield faults for the pairs of a call site and its caller that were tried least."""

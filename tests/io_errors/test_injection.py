@@ -2,9 +2,13 @@
 
 import errno
 import json
+import os
 import sys
 
+import pytest
+
 from tests.io_errors import injection
+from tests.io_errors.faults import OUTAGES
 from tests.support.system.process import run_tool
 
 PROGRAM = """
@@ -49,3 +53,24 @@ def test_standard_library_sees_a_dead_drive(tmp_path):
     arguments = [tmp_path.resolve(), injection.__file__, *HIDING, *RAISING]
     outcomes = json.loads(run_tool([sys.executable, "-c", PROGRAM, *arguments]).stdout)
     assert outcomes == dict.fromkeys(HIDING, False) | dict.fromkeys(RAISING, errno.EIO)
+
+
+@pytest.mark.parametrize("length", OUTAGES)
+def test_outage_fails_that_many_calls_of_one_drive(tmp_path, length):
+    (switch := tmp_path / "switch").write_bytes(
+        bytes([injection.ARMED]).ljust(injection.SWITCH_BYTES, b"\0")
+    )
+    call = ["command", "stat", "drive/first", "", 1]
+    request = {
+        "role": "command", "root": str(tmp_path), "dead_drive": None, "share": None,
+        "fault": {"call": call, "extent": length, "errno": errno.EIO},
+        "record": os.devnull, "switch": switch,
+    }  # fmt: skip
+    injector, failed = injection.Injector(request), []
+    names = ["drive/earlier", "drive/first", "other/file", *(f"drive/{n}" for n in range(5))]
+    for name in names:
+        try:
+            injector.check("stat", tmp_path / name)
+        except OSError:
+            failed.append(name)
+    assert failed == ["drive/first", *(f"drive/{n}" for n in range(length - 1))]

@@ -75,14 +75,13 @@ async def test_guard_refuses_whichever_of_its_lookups_fails():
 
 
 @pytest.mark.slow
-async def test_decisions_about_data_survive_a_failed_call():
-    names = [name for name, scenario in SCENARIOS.items() if scenario.focus]
-    await assert_no_findings(names, focused_faults)
+async def test_each_call_site_and_each_decision_about_data_survives_a_failed_call():
+    sampler = Sampler(seed=1)
 
+    def faults(trials: Trials) -> Iterable[Fault]:
+        return dict.fromkeys([*focused_faults(trials), *sampler.at_new_sites(trials)])
 
-@pytest.mark.slow
-async def test_each_call_site_survives_a_failed_call():
-    await assert_no_findings(SCENARIOS, Sampler(seed=1).at_new_sites)
+    await assert_no_findings(SCENARIOS, faults)
 
 
 @pytest.mark.exhaustive

@@ -115,6 +115,7 @@ class Trials:
             if self.scenario.command != SERVE:
                 return (await self._lab.run(self.scenario.command)).status == 0
             await self._lab.start_server()
+            await self._lab.wait_until_idle()
         return len(await self._observer.served()) == 2
 
     async def _facts(self) -> Facts:
@@ -170,7 +171,9 @@ class Trials:
 
     def _has_only_hit_neighbor(self) -> bool:
         fault = self._lab.fault
-        return fault is not None and fault.extent != "drive" and fault.call.path in _NEIGHBORS
+        if fault is None or fault.extent not in ("once", "file"):
+            return False
+        return fault.call.path in _NEIGHBORS
 
     async def _finish(self, facts: Facts) -> None:
         """Do what an operator would after the drive is back: repeat, and paste the remedies."""
