@@ -182,6 +182,9 @@ class Cluster(Simulation):
                 is_deleted = run.action == "delete-snapshot" and await site.read(file) is None
                 if is_deleted or file not in before.files:
                     site.files.pop(file, None)
+                    site.unreported.discard(file)
+                if run.action == "snapshot" and not (run.succeeded or file in before.files):
+                    site.unreported.add(file)
         elif run.action == "delete-image":
             paths = {name: disk.path for name, disk in site.disks.items()}  # some are unplugged
             paths |= {entry["name"]: entry["path"] for entry in before.listing["detached"]}
@@ -253,6 +256,7 @@ class Cluster(Simulation):
                 node.expose([disk])
 
     def lose_power(self) -> None:
+        self.site.lose_power()
         for disk, node in self.writers.items():
             self.trials[Trial.NEVER_FLUSHED] += disk.needs_write_through
             disk.needs_write_through = False

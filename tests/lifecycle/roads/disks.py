@@ -70,6 +70,8 @@ class Site:
     disks: dict[str, Disk] = field(default_factory=dict)
     files: dict[Path, Content] = field(default_factory=dict)
     """The snapshots, and the former images of disks that have got new ones."""
+    unreported: set[Path] = field(default_factory=set)
+    """The snapshots of interrupted commands, which need not survive the next power cut."""
     backups: set[Path] = field(default_factory=set)
     """The backups that were made with its state directory."""
     awaited: dict[Path, Path] = field(default_factory=dict)
@@ -116,6 +118,14 @@ class Site:
         """Note which of these closed disks have depended on a file that was taken away."""
         for disk in disks if self.lost else ():
             disk.may_be_unreadable |= await self.read(disk.path) is None
+
+    def lose_power(self) -> None:
+        """Forget the unreported snapshots that are gone, or are a link to their image again."""
+        for file in self.unreported:
+            image = image_of(file)
+            if not file.exists() or (image.exists() and file.samefile(image)):
+                self.files.pop(file, None)
+        self.unreported.clear()
 
     def follow_paths(self, view: View) -> None:
         """Note the disks that have got a new image. Their former one must stay as it is."""

@@ -139,8 +139,6 @@ async def disturb(life: Cluster, command: Command, disturbance: str) -> None:
     # The advice to rescue a lost file relies on the server that has it open.
     prevents_rescue = bool(life.site.lost) and disturbance in (KILL_SERVER, CUT_POWER)
     await _strike(life, run, disturbance)
-    if command.action == "snapshot" and run.process.is_disturbed and not run.succeeded:
-        life.lab.settle()  # a snapshot that was never reported need not survive a later power cut
     await life.check([run])
     if not (run.process.is_disturbed or prevents_rescue):
         await life.heed(run)
