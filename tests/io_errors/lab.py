@@ -14,7 +14,9 @@ from pathlib import Path
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Credentials, Initiator, Portal, Session
+from pyiscsi_target.disks.hosts import note
 from pyiscsi_target.storage.file.file_mark import file_mark
+from pyiscsi_target.util.user_directory import user_directories
 from scripts.deletion import delete_tree, temporary_directory
 from tests.io_errors import injection
 from tests.io_errors.faults import Call, Fault
@@ -97,6 +99,8 @@ class Lab:
     def load(self, saved: Saved) -> None:
         """Replace the lab with a copy, unless it is an unchanged one. No process may be running."""
         self.log.clear()
+        # A server that cannot save its stale hosts notes them outside the lab.
+        (user_directories(self.cwd / "state")[0] / note.NAME).unlink(missing_ok=True)
         delete_tree(self._directory / "output")
         (self._directory / "output").mkdir()
         if self._loaded != (saved, self.version()):
