@@ -198,3 +198,11 @@ def test_vhdx_images_on_ntfs_are_not_sparse(tmp_path):
                 attributes = os.getxattr(image, "system.ntfs_attrib_be")
                 assert not int.from_bytes(attributes) & stat.FILE_ATTRIBUTE_SPARSE_FILE, image
         assert lab.restored() == lab.disks
+
+
+def test_directory_named_like_a_home_counts_only_if_that_home_lacks_the_path(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    for parent in ("~", "home"):
+        (tmp_path / parent / "vault").mkdir(parents=True)
+        assert destination.local_directory("~/vault") == tmp_path / parent / "vault"

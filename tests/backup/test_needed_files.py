@@ -171,7 +171,7 @@ async def test_job_keeps_its_last_snapshot_of_all_disks(site, monkeypatch, cause
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize("keep", [2, 1, 3])
+@pytest.mark.parametrize("keep", [3, 1, 2])
 async def test_job_spares_its_two_newest_complete_snapshots(site, monkeypatch, keep):
     take = snapshot_job._take
     async with site.serving():

@@ -75,3 +75,16 @@ async def test_image_does_not_select_one_of_two_configs(tmp_path, image):
     Setup(DISKS).write(tmp_path).rename(tmp_path / "other.toml")
     Setup(DISKS).write(tmp_path)
     assert "other.toml" in await fails("stop", image, status=2)
+
+
+async def test_image_selects_its_config_for_no_other_command(tmp_path, image):
+    Setup(DISKS).write(tmp_path)
+    await fails("reload", image, status=2)
+
+
+async def test_closed_pipe_is_not_reported(tmp_path, monkeypatch):
+    def fail(*_):
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+
+    monkeypatch.setattr(module, "echo", fail)
+    assert not await fails("stop", Setup(DISKS).write(tmp_path), status=1)

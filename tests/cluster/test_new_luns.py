@@ -6,6 +6,8 @@ from contextlib import AsyncExitStack, closing
 import pytest
 
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.hosts.record import HostRecord
+from pyiscsi_target.scsi.stale_hosts import Cause
 from pyiscsi_target.server.transport import liveness
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.support.frontends.commands import command, succeeds
@@ -280,3 +282,11 @@ async def test_invalid_document_of_an_earlier_release_does_not_prevent_the_start
         state.save("luns", {"targets": {TARGET: {"first": 1}}})
     async with lab.serving():
         assert await write(await lab.connect())
+
+
+def test_stale_host_is_retired_even_if_it_has_no_luns_any_more():
+    record = HostRecord()
+    record.of_disk("seed").causes[NODE] = Cause.WRITES_LOST
+    for host in (NODE, "iqn.2026-11.example.test:unknown"):
+        record.clear(host)
+    assert record.retired == {NODE}

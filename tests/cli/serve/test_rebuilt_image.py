@@ -1,6 +1,7 @@
 """`serve IMAGE` after the image was rebuilt with another size, as in a CI job."""
 
 import os
+from importlib import import_module
 
 import pytest
 
@@ -78,3 +79,23 @@ def test_disk_that_is_not_ready_otherwise_does_not_prevent_the_start(tmp_path, w
         server.wait_for_line(r"event=ready\b")
     assert "disks_not_ready=1" in server.output
     assert f"--size {2 * MIB}" in server.output
+
+
+@pytest.mark.parametrize(
+    ("words", "requires_disks"),
+    [("a.img --ready-file ready", True), ("a.img", False), ("--ready-file ready", False)],
+)
+async def test_only_a_ready_file_for_images_requires_the_disks(
+    tmp_path, monkeypatch, words, requires_disks
+):
+    runs = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("pyiscsi_target.log.configure", lambda *_, **__: None)
+    monkeypatch.setattr(
+        import_module("pyiscsi_target.cli.serve"),
+        "run_server",
+        lambda config, options, supervisor: runs.append(options.require_disks),
+    )
+    (tmp_path / "a.img").write_bytes(bytes(MIB))
+    await succeeds("serve", *words.split())
+    assert runs == [requires_disks]

@@ -14,7 +14,8 @@ from pyiscsi_target.admin.actions import job_worker
 from pyiscsi_target.admin.actions.snapshots import action as snapshot_action
 from pyiscsi_target.admin.control.dispatcher import Dispatcher
 from pyiscsi_target.storage.images.snapshots import list_snapshots
-from pyiscsi_target.util.errors import ErrorKind, ExpectedError
+from pyiscsi_target.util.errors import ErrorKind, ExpectedError, UsageError
+from pyiscsi_target.util.remedy import Remedy
 from pyiscsi_target.web.actions.routes import refused_action
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
@@ -55,6 +56,20 @@ async def test_smaller_size_gets_the_same_refusal_if_data_lies_beyond_it(tmp_pat
     (tmp_path / "disks" / "data.img").write_bytes(b"x" * 8 * MIB)
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         assert "can only expand" in await page.refused("grow", disk="data", size="1 MiB")
+        assert "can only expand" in await page.refused("grow", disk="data", size="8 MiB")
+
+
+@pytest.mark.parametrize(
+    ("error", "is_final"),
+    [
+        (ExpectedError("try again"), False),
+        (ExpectedError("refused").with_remedy(Remedy("Reload", "reload")), True),
+        (UsageError("invalid"), True),
+    ],
+)
+async def test_refusal_is_final_if_it_has_a_remedy_or_the_request_is_invalid(error, is_final):
+    response = await refused_action(None, error)
+    assert json.loads(response.body).get("is_final", False) == is_final
 
 
 async def test_snapshot_of_several_disks_has_one_time_and_its_refusal_is_final(tmp_path):

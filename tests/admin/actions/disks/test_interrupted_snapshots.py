@@ -85,3 +85,8 @@ def test_printed_command_for_image_files_needs_no_config(images, monkeypatch):
     error = run("disk snapshot start a.img b.img", status=1)
     run(error.partition(": pyiscsi-target")[2])
     assert not any(map(snapshots.list_snapshots, images))
+
+
+def test_snapshot_that_all_disks_have_is_not_offered_for_deletion(images):
+    run("disk snapshot start a --config config.toml")
+    assert "exists only for" not in run("disk snapshot start a --config config.toml", status=1)

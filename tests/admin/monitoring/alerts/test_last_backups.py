@@ -50,6 +50,12 @@ def test_server_without_disks_is_not_told_to_back_up(store):
     assert [action["action"] for action in alert.report()["actions"]] == ["forget-destination"]
 
 
+def test_server_without_disks_keeps_the_remedies_that_need_none(store):
+    jobs = {"/srv": Job("nightly", began_s=0)}
+    alerts = [*backup_alerts(LastBackups(store), "lab.toml", 2 * DAY_S, jobs, has_disks=False)]
+    assert "responding" in alerts[0].remedy
+
+
 def test_a_success_elsewhere_does_not_hide_a_failure(store):
     backups = LastBackups(store)
     note(backups, "/srv/my backups", "no space left.", 0)
