@@ -12,6 +12,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
+from .errors import ExpectedError
+from .os_errors import describe_os_error
+
 STOP = object()  # a periodic callback returns this to end its timer
 
 _log = logging.getLogger(__name__)
@@ -119,4 +122,8 @@ async def _pause(duration_s: float | None, wake: asyncio.Event | None) -> None:
 
 def _log_failure(task: str, error: BaseException) -> None:
     # This imitates `log.log_event`, which cannot be imported because it is in a higher layer.
-    _log.error("internal_error", exc_info=error, extra={"event_fields": {"task": task}})
+    if isinstance(error, ExpectedError | OSError):  # a drive can fail under any task
+        reason = describe_os_error(error) or str(error)
+        _log.error("task_failed", extra={"event_fields": {"task": task, "reason": reason}})
+    else:
+        _log.error("internal_error", exc_info=error, extra={"event_fields": {"task": task}})

@@ -30,7 +30,7 @@ DESTINATIONS = ("vault/backups", "data/backups")
 
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _TEMPORARY = re.compile(r"/\.(unfinished|removed)/|\.tmp(\.\w+)?$|\.toml\.old$|/verified\.json\.")
-_BUG = re.compile(r"Traceback|internal error|event=(internal_error|control_failed)")
+_BUG = re.compile(r"Traceback|internal error|event=(internal_error|control_failed|task_failed)")
 _LOST_FILE = re.compile(r'event=disk_file_lost .*?path="?([^\s"]+)')
 _NO_FALSE_ALERT = "only a lost file is reported as lost"
 

@@ -1,5 +1,9 @@
 import asyncio
+import errno
 
+import pytest
+
+from pyiscsi_target.state.store import StateError
 from pyiscsi_target.util.tasks import STOP, BackgroundTasks, periodically
 from tests.support.servers.live import recording
 
@@ -9,7 +13,13 @@ def failures(records):
 
 
 async def test_a_timer_survives_failures_and_logs_repeated_ones_once():
-    outcomes = [RuntimeError("no thread"), RuntimeError("no thread"), None, OSError("other"), STOP]
+    outcomes = [
+        RuntimeError("no thread"),
+        RuntimeError("no thread"),
+        None,
+        TypeError("other"),
+        STOP,
+    ]
 
     async def callback():
         if isinstance(outcome := outcomes.pop(0), Exception):
@@ -44,3 +54,15 @@ async def test_a_failed_task_is_logged_and_others_continue():
     assert failures(records) == ["broken"]
     assert not other.done()
     await tasks.close()
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "failed", "state"), StateError("state: bad")])
+async def test_failure_of_a_drive_is_logged_without_a_traceback(error):
+    async def fail():
+        raise error
+
+    with recording() as records:
+        await asyncio.wait([BackgroundTasks().start(fail())])
+    (record,) = records
+    assert (record.msg, record.exc_info) == ("task_failed", None)
+    assert record.event_fields["reason"].startswith("state: ")

@@ -133,7 +133,7 @@ def serving(
         if process.running:
             status = process.stop()
             assert status == 0, f"drained with exit {status}:\n{process.output}"
-        assert not process.matches(r"event=internal_error\b"), process.output
+        assert not process.matches(r"event=(internal_error|task_failed)\b"), process.output
 
 
 def wait_for_host_record(state_dir: Path) -> None:

@@ -132,6 +132,7 @@ const SENTENCES = {
   stopped: () => "The server stopped",
   takeover_failed: () => "This gateway could not take over the disks",
   target_admits_nobody: ({ target }) => `Target "${nameOf(target)}" has no allowed initiators`,
+  task_failed: () => "A background task has failed",
   task_management: ({ who, function: name }) => `${who} sent a task management request: ${name.replaceAll("_", " ")}`,
   takeover: ({ disk, from, to, duration_s: duration, was_busy: wasBusy, is_estimate: isEstimate, is_move: isMove }) => {
     const moved = `Disk "${disk}" ${isMove ? "moved" : "failed over"} from ${nameOf(from)} to ${nameOf(to)}`;
