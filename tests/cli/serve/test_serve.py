@@ -115,6 +115,17 @@ def test_collection_after_the_start_does_not_scan_older_objects(tmp_path, monkey
     assert id(older) not in scanned
 
 
+def test_table_library_is_imported_before_initiators_can_log_in(tmp_path, monkeypatch, application):
+    async def start(self, **options):
+        imported.update(sys.modules)
+
+    imported: set[str] = set()
+    monkeypatch.setattr(application, "start", start)
+    monkeypatch.delitem(sys.modules, "rich.table", raising=False)
+    assert serve(tmp_path).exit_code == 0
+    assert "rich.table" in imported
+
+
 def test_connection_commands_use_the_advertised_address(tmp_path):
     config = f'{CONFIG}initiators = ["*"]\n'
     assert "-p 127.0.0.1:45123 --login" in serve(tmp_path, config=config).stdout
