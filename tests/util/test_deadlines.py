@@ -38,7 +38,8 @@ def test_calls_behind_many_hung_ones_are_made():
 
 def test_hung_directory_and_its_files_are_skipped_until_it_responds():
     share = Path("/share")
-    calls = dict.fromkeys([share, share / "a" / "b", Path("/other"), ("open", share)], list)
+    keys = [share, share / "a" / "b", (share, "open"), Path("/other"), ("open", share)]
+    calls = dict.fromkeys(keys, list)
     with hanging_threads(deadlines) as hang:
         assert run_unless_stalled({share: hang}, 0) == {}
         assert [*run_unless_stalled(calls, 0)] == [Path("/other"), ("open", share)]
