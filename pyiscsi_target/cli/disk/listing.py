@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from ...admin.actions.disk_inventory import DiskInfo, list_disks, with_snapshot
+from ...admin.actions.disk_inventory import DiskInfo, find_hung_images, list_disks, with_snapshot
 from ...admin.actions.disks.detached_images import DetachedImageInfo, DetachedImages
 from ...admin.actions.list_filters import ListFilter
 from ...admin.control.command_line import command_line
@@ -22,10 +22,12 @@ def disk_list(file: Path, as_json: bool, snapshot: str | None, **wanted: str | N
     config, status, common = served_config(file, as_json)
     names = ListFilter(**wanted).disks(config, file)
     chosen = {name: disk for name, disk in config.disks.items() if name in names}
+    is_filtered = any((snapshot, *wanted.values()))
+    if not is_filtered:
+        find_hung_images(config)
     disks = list_disks(config.model_copy(update={"disks": chosen}), file, status)
     if snapshot is not None:
         disks = with_snapshot(disks, snapshot)
-    is_filtered = any((snapshot, *wanted.values()))
     detached = [] if is_filtered else DetachedImages(config, file).report()
     if as_json:
         echo_json({**common, "disks": disks, "detached": detached})

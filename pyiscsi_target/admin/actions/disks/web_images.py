@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TypedDict
@@ -19,6 +20,7 @@ from ....storage.images.snapshot_metadata import snapshots_among
 from ....storage.schemes import image_path, split
 from ....storage.snapshot_names import parse_snapshot_path
 from ....storage.text_file import IMAGE_SUFFIXES
+from ....util.deadlines import SPIN_UP_S, run_unless_stalled
 from ....util.errors import RequiresShell
 from ....util.files import exists, is_dir, is_file
 from ...control import ControlError
@@ -39,10 +41,10 @@ class DirectoryInfo(TypedDict):
 
 def list_directories(config: Config, file: Path) -> list[DirectoryInfo]:
     """List the directories in which the web UI may create images, the default first. Blocking."""
-    return [
-        {"path": str(directory), "free_bytes": _free_bytes(directory, file)}
-        for directory in directories_for_new_images(config, file)
-    ]
+    directories = directories_for_new_images(config, file)
+    calls = {directory: partial(_free_bytes, directory, file) for directory in directories}
+    free_bytes = run_unless_stalled(calls, SPIN_UP_S)
+    return [{"path": str(path), "free_bytes": free_bytes.get(path)} for path in directories]
 
 
 def _free_bytes(directory: Path, file: Path) -> int | None:
