@@ -185,7 +185,7 @@ async def restore_server(lab):
 
 FOR_FIRST_USE = {"size", "kind", "ignore_children"}
 NOT_REATTACHED = FOR_FIRST_USE | {
-    *("format", "description", "close_when_unmapped"),  # options of the command
+    *("format", "close_when_unmapped"),  # options of the command
 }
 NOT_RECOVERED = FOR_FIRST_USE | {"path", "format", "differencing_of"}  # it has a new image
 EXCEPTIONS = {
