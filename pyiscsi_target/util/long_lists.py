@@ -1,4 +1,4 @@
-"""Abbreviates long lists in messages with "and N more"."""
+"""Keeps messages short: abbreviates long lists, and says a thing once for several disks."""
 
 from collections.abc import Iterable
 
@@ -18,3 +18,29 @@ def join_abbreviated(items: Iterable[str], limit: int, rest: str = "and {} more"
     if len(shown) <= limit:
         return ", ".join(shown)
     return f"{', '.join(shown[:limit])} {shown[limit]}"
+
+
+class _AboutDisks(str):
+    __slots__ = ("disks", "template")
+
+    disks: tuple[str, ...]
+    template: str
+
+
+def about_disks(template: str, *disks: str) -> str:
+    """Return a sentence that `merged` can combine. `template` has "{disks}", and no period."""
+    subject, names = f'disk "{disks[0]}"', ""
+    if len(disks) > 1:
+        subject, names = f"{len(disks)} disks", f": {', '.join(disks)}"
+    line = _AboutDisks(f"{template.replace('{disks}', subject, 1)}{names}.")
+    line.template, line.disks = template, disks
+    return line
+
+
+def merged(lines: Iterable[str]) -> list[str]:
+    """Return the lines without repeats, and with one sentence for each `about_disks` template."""
+    disks_of: dict[str, list[str]] = {}
+    for line in lines:
+        text, disks = (line.template, line.disks) if isinstance(line, _AboutDisks) else (line, ())
+        disks_of.setdefault(text, []).extend(disks)
+    return [about_disks(text, *disks) if disks else text for text, disks in disks_of.items()]

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import re
 import threading
 import time
 
@@ -302,7 +303,7 @@ def test_default_disks_are_those_of_a_snapshot_of_all_disks(host, config):
     found = json.loads(run("disk", "snapshots", "--json", "--config", config))
     counts = {disk: len(snapshots) for disk, snapshots in found.items()}
     assert counts == {"quorum": 2, "data": 2, "csv2": 2, "unmapped": 2, "base": 0, "scratch": 0}
-    assert 'Restored disk "csv2"' in str(host.run(RESET))
+    assert re.search(r"Restored \d disks from snapshot .*: [\w, ]*csv2", str(host.run(RESET)))
 
 
 @pytest.mark.exhaustive

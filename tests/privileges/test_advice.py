@@ -217,7 +217,7 @@ def test_all_disks_are_captured_and_restored_with_reservations(sandbox, is_runni
     def snapshot_and_restore():
         sandbox.run("disk snapshot all")
         output = sandbox.run("disk restore all one two --with-reservations --force").output
-        assert output.count("Restored the reservations") == 2
+        assert "Restored the reservations of 2 disks" in output
 
     with sandbox.service():
         sandbox.run("disk add one 1MiB --no-target")

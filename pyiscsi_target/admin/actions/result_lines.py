@@ -17,3 +17,9 @@ class NextStep(str):
     """A line that asks the user to do something, so the web UI keeps the result open."""
 
     __slots__ = ()
+
+
+class Waiting(str):
+    """A warning that the action is waiting, so it cannot be held back until the result."""
+
+    __slots__ = ()

@@ -1,8 +1,9 @@
 """Generates commands from the actions in `admin.actions`, and runs them."""
 
+import logging
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -23,16 +24,17 @@ from ...admin.actions.action import (
     option_of,
 )
 from ...admin.actions.configs import find_disk
-from ...admin.actions.context import ActionContext, Outcome
+from ...admin.actions.context import ActionContext, Inform, Outcome
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.image_files import ImageFiles
 from ...admin.actions.disks.snapshot_selection import (
+    disks_of_targets,
     disks_to_snapshot,
     images_supporting_snapshots,
     snapshot_sets,
 )
 from ...admin.actions.inventory import current_status, list_targets
-from ...admin.actions.result_lines import Advice
+from ...admin.actions.result_lines import Advice, Waiting
 from ...admin.actions.snapshots.revert import RevertToSnapshot
 from ...admin.actions.snapshots.take import TakeSnapshot
 from ...admin.control import ControlError, Json
@@ -44,6 +46,7 @@ from ...config.values import MAX_SECRET_FILE_BYTES
 from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.files import exists, if_visible
+from ...util.long_lists import merged
 from ...util.user_text import TextFileError, decode_text, nonblank_lines
 from . import completion
 from .backup_guard import protect_config, protect_images
@@ -79,6 +82,15 @@ _COMPLETERS: Mapping[str, completion.Completer | None] = {
 }
 
 _MISSING_DISKS = "Missing argument 'DISK...'."
+_WITH_TARGETS = ("disk snapshot", "disk restore", "disk delete-snapshot", "backups restore")
+
+_targets_option = click.option(
+    "--target",
+    "targets",
+    multiple=True,
+    shell_complete=completion.targets,
+    help="Cover the writable disks of this target. Can be repeated.",
+)
 
 dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Show the changes and affected sessions, but change nothing."
@@ -88,51 +100,49 @@ dry_run_option = click.option(
 def command_of(action: type[Action]) -> click.Command:
     """Build an action's command. Required fields become arguments, and the others options."""
 
+    selects_disks = action.command in _WITH_TARGETS
+
     @json_result
     def run(
         config: Path | None, dry_run: bool, parent_folders: tuple[Path, ...] = (), **given: Any
     ) -> None:
-        if action is TakeSnapshot and not given["disks"]:
-            if (config := config or config_for_disks(())) is None:
-                raise click.UsageError(_MISSING_DISKS)
-            add_result(config=config)
-            given["disks"] = disks_to_snapshot(
-                given["snapshot"], ActionContext(config, inform=inform)
-            )
-        elif action is RevertToSnapshot and not given["disks"]:
-            if (config := config or config_for_disks(())) is None:
-                raise click.UsageError(_MISSING_DISKS)
-            given["disks"] = _disks_to_restore(given, config, dry_run=dry_run)
-        wanted = make(action, given)
-        disks = given.get("disks") or [given.get("disk", "")]
-        # Only the config knows a disk's group, its hosts and its reservations.
-        if config is None and action in (TakeSnapshot, RevertToSnapshot):
-            config = config_serving(disks)
-        if (config := config or config_for_disks(disks)) is not None:
-            add_result(config=config)
-            context = ActionContext(
-                config, None, parent_folders, dry_run, inform, progress_bar, sys.stderr.isatty()
-            )
-        else:
-            context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
-        try:
-            run_action(wanted, context)
-        except ExpectedError:
-            if given.get("snapshot") and given.get("disks"):
-                _hint_at_swapped_arguments(given["snapshot"], given["disks"], config)
-            raise
+        with _warnings_last() if selects_disks else nullcontext(inform) as report:
+            targets = given.pop("targets", ())
+            if selects_disks and (targets or not given["disks"]):
+                if (config := config or config_for_disks(())) is None:
+                    raise click.UsageError("--target needs a config" if targets else _MISSING_DISKS)
+                add_result(config=config)
+                context = ActionContext(config, dry_run=dry_run, inform=report)
+                given["disks"] = _select_disks(action, given, targets, context)
+            wanted = make(action, given)
+            disks = given.get("disks") or [given.get("disk", "")]
+            # Only the config knows a disk's group, its hosts and its reservations.
+            if config is None and action in (TakeSnapshot, RevertToSnapshot):
+                config = config_serving(disks)
+            if (config := config or config_for_disks(disks)) is not None:
+                add_result(config=config)
+                context = ActionContext(
+                    config, None, parent_folders, dry_run, report, progress_bar, sys.stderr.isatty()
+                )
+            else:
+                context = ImageFiles(Path(), None, parent_folders, dry_run, report, names=disks)
+            try:
+                run_action(wanted, context)
+            except ExpectedError:
+                if given.get("snapshot") and given.get("disks"):
+                    _hint_at_swapped_arguments(given["snapshot"], given["disks"], config)
+                raise
 
     arguments: list[Decorator] = []
-    options: list[Decorator] = []
+    options: list[Decorator] = [_targets_option] if selects_disks else []
     for name, field in fields_of(action):
-        parameters = _parameters(name, field, _completer(action, name))
-        # click treats the disks as optional here, so that `run` can handle their absence.
-        if name == "disks" and action in (TakeSnapshot, RevertToSnapshot):
-            complete = _completer(action, name)
-            parameters = iter(
-                [click.argument(name, nargs=-1, metavar="[DISK]...", shell_complete=complete)]
-            )
-        (arguments if option_of(name, field) is None else options).extend(parameters)
+        complete = _completer(action, name)
+        if name == "disks" and selects_disks:  # optional, because `run` handles their absence
+            disks = click.argument(name, nargs=-1, metavar="[DISK]...", shell_complete=complete)
+            arguments.append(disks)
+        else:
+            parameters = _parameters(name, field, complete)
+            (arguments if option_of(name, field) is None else options).extend(parameters)
     if action.takes_files:
         arguments.insert(0, image_config_argument)
         options.append(parent_folders_option)
@@ -159,11 +169,38 @@ def _hint_at_swapped_arguments(snapshot: str, disks: Sequence[str], file: Path |
         click.get_current_context().meta[HINT] = hint
 
 
-def _disks_to_restore(given: Mapping[str, Any], file: Path, *, dry_run: bool) -> list[str]:
-    """Return the disks that have the snapshot, if they must be restored together anyway."""
-    config = load_config(file)
+@contextmanager
+def _warnings_last() -> Iterator[Inform]:
+    """Yield an `inform` that prints the warnings when the block ends, below the result."""
+    warnings: list[str] = []
+
+    def hold(level: int, text: str) -> None:
+        if level == logging.WARNING and not isinstance(text, Waiting):
+            warnings.append(text)
+        else:
+            inform(level, text)
+
+    try:
+        yield hold
+    finally:
+        for text in merged(warnings):
+            inform(logging.WARNING, text)
+
+
+def _select_disks(
+    action: type[Action], given: Json, targets: Sequence[str], context: ActionContext
+) -> list[str]:
+    """Return the disks for a command that has --target, or no DISK."""
+    config, file = context.load(), context.file
+    if targets:
+        return [*dict.fromkeys([*given["disks"], *disks_of_targets(config, file, targets)])]
+    if action is TakeSnapshot:
+        return disks_to_snapshot(given["snapshot"], context)
+    if "snapshot" not in given:
+        raise click.UsageError(f"{_MISSING_DISKS} Specify the disks, or --target.")
+    # Choose the disks that have the snapshot only if they belong together anyway.
     sets = snapshot_sets(given["snapshot"], config, file)
-    if len(sets) == 1 and not given["alone"]:
+    if len(sets) == 1 and not given.get("alone"):
         first = sets[0][0]
         group = {first, *companions(disk_groups(config), [first])}
         images = images_supporting_snapshots(config, file).items()
@@ -171,24 +208,25 @@ def _disks_to_restore(given: Mapping[str, Any], file: Path, *, dry_run: bool) ->
         unknown = [disk for disk, image in images if not if_visible(exists, image)]
         if group.issuperset([*sets[0], *unknown]):
             return sets[0]
-    raise click.UsageError(_ask_for_disks(given, file, sets, dry_run=dry_run))
+    raise click.UsageError(_ask_for_disks(action, given, context, sets))
 
 
 def _ask_for_disks(
-    given: Mapping[str, Any], config: Path, sets: Sequence[Sequence[str]], *, dry_run: bool
+    action: type[Action], given: Json, context: ActionContext, sets: Sequence[Sequence[str]]
 ) -> str:
-    """Return the usage error for a restore without disks, with a command for each of `sets`."""
+    """Return the usage error for a command without disks, with a command for each of `sets`."""
     if not sets:
         return f'{_MISSING_DISKS} No disk has a snapshot "{given["snapshot"]}".'
     commands = []
     for disks in sets:
-        command = make(RevertToSnapshot, {**given, "disks": disks}).command_line(config)
-        commands.append(f"{command} --dry-run" if dry_run else command)
+        command = make(action, {**given, "disks": disks}).command_line(context.file)
+        commands.append(f"{command} --dry-run" if context.dry_run else command)
+    verb = "restore" if action is RevertToSnapshot else "delete it from"
     if len(commands) == 1:
-        return f"{_MISSING_DISKS} To restore every disk that has this snapshot, run: {commands[0]}"
+        return f"{_MISSING_DISKS} To {verb} every disk that has this snapshot, run: {commands[0]}"
     lines = [f"{_MISSING_DISKS} Several snapshots have this name, and were created separately."]
     for disks, command in zip(sets, commands, strict=True):
-        lines.append(f"To restore {describe_disks(disks)}, run: {command}")
+        lines.append(f"To {verb} {describe_disks(disks)}, run: {command}")
     return "\n".join(lines)
 
 

@@ -419,6 +419,8 @@ def _is_complete(context: click.Context, values: Mapping[str, object]) -> bool:
     """Return whether the parser found a value for every required argument."""
     required = (param for param in context.command.params if isinstance(param, click.Argument))
     given = {name for name, value in values.items() if value and isinstance(value, str | tuple)}
+    if context.command.name == "restore" and "folder" in given:  # only --target replaces its disks
+        return "disks" in given
     return all(argument.name in given for argument in required if argument.required)
 
 

@@ -116,14 +116,14 @@ def test_resize_and_snapshot_commands_work_with_and_without_a_server(tmp_path, r
         return disk.size_bytes
 
     for command, output in (
-        (("snapshot", "one", *disks), 'Created snapshot "one" of disk "{}".\n'),
+        (("snapshot", "one", *disks), 'Created snapshot "one" of 2 disks: quorum, data.\n'),
         (("resize", "data", 9 * MIB), 'Resized disk "data" to 9 MiB.\n'),
-        (("restore", "one", *disks), 'Restored disk "{}" from snapshot "one".\n'),
+        (("restore", "one", *disks), 'Restored 2 disks from snapshot "one": quorum, data.\n'),
         (("resize", "data", 10 * MIB), 'Resized disk "data" to 10 MiB.\n'),
-        (("delete-snapshot", "one", *disks), 'Deleted snapshot "one" of disk "{}".\n'),
+        (("delete-snapshot", "one", *disks), 'Deleted snapshot "one" of 2 disks: quorum, data.\n'),
     ):
         result = run(*command)
-        expected = [output.format(name) for name in disks] if "{}" in output else [output]
+        expected = [output]
         if command[0] == "restore":
             expected.append('Disk "data" has shrunk from 9 MiB to 8 MiB.\n')
         assert (result.exit_code, result.stdout) == (0, "".join(expected)), result.output
@@ -249,9 +249,7 @@ def test_snapshot_commands_work_on_image_files(tmp_path):
         image.write_bytes(b"first")
     result = disk("snapshot", "one", *images)
     assert result.exit_code == 0, result.output
-    assert result.stdout == "".join(
-        f'Created snapshot "one" of disk "{image}".\n' for image in images
-    )
+    assert result.stdout == f'Created snapshot "one" of 2 disks: {images[0]}, {images[1]}.\n'
     for image in images:
         image.write_bytes(b"later")
     assert disk("restore", "one", images[0]).exit_code == 0
@@ -272,7 +270,8 @@ def test_an_interrupted_deletion_on_several_disks_can_be_repeated(tmp_path):
     assert "no such snapshot" in disk("delete-snapshot", "one", *images).stderr
     deletion_marker(snapshot_path(images[1], "one")).touch()
     result = disk("delete-snapshot", "one", *images)
-    assert (result.exit_code, result.stdout.count("Deleted")) == (0, 2), result.output
+    assert result.exit_code == 0, result.output
+    assert 'Deleted snapshot "one" of 2 disks' in result.stdout
     assert {*tmp_path.iterdir()} == {*images}
 
 

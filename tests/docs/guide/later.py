@@ -143,6 +143,10 @@ async def manage_disks(text, lab):
     await lab.run(block(text, "On the server, with your own image"))
     await lab.run("pyiscsi-target disk detach archive")
     await follow_blocks(text, lab)
+    await lab.run("pyiscsi-target disk create golden.vhdx --size 1GiB")
+    await lab.run(block(text, "On the server, with your own golden image"))
+    for target in ("lab1", "lab2"):
+        await lab.run(f"pyiscsi-target target remove {target}")
 
 
 async def convert_images(text, lab):

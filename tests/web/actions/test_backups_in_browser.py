@@ -80,8 +80,7 @@ async def test_restore_selects_the_whole_group_and_refuses_a_part_of_it(lab, bro
         await expect(dialog.get_by_role("heading")).to_have_text(title)
         await press(dialog, "Continue")
         await press(dialog, "Restore")
-        for disk in ("data", "log"):
-            await expect(dialog).to_contain_text(f'Restored disk "{disk}"')
+        await expect(dialog).to_contain_text("Restored 2 disks from")
 
 
 @pytest.mark.exhaustive

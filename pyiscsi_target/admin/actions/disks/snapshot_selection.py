@@ -5,13 +5,14 @@ All functions block.
 
 import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
+from ....config.tables.backup_jobs import SnapshotJobConfig
 from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import mapped_errors
 from ....storage.images import orphans
@@ -27,7 +28,8 @@ from ....storage.snapshot_names import snapshot_path
 from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ....util.files import exists, if_visible, is_file, lexists, suppress_file_errors
-from ..configs import reject_drive, require_disk
+from ....util.long_lists import about_disks
+from ..configs import reject_drive, require_disk, require_target
 from ..context import ActionContext
 from .detached_images import DetachedImages
 
@@ -56,6 +58,14 @@ def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> d
     return images
 
 
+def disks_of_targets(config: Config, file: Path, targets: Sequence[str]) -> Iterator[str]:
+    """Yield the disks that a job for each of the targets would cover. Raises ExpectedError."""
+    for target in (require_target(config, file, name) for name in targets):
+        if not (disks := config.disks_of_job(SnapshotJobConfig(target=target))):
+            raise UsageError(f"target {target} has no writable disk that keeps its data")
+        yield from disks
+
+
 def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
     """Return the disks that a snapshot of all disks covers, and warn of those left out.
 
@@ -71,7 +81,7 @@ def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
     images: dict[str, Path] = {}
     for disk, settings in config.disks.items():
         if why := _why_left_out(settings, files.get(disk)):
-            context.inform(logging.WARNING, f'Disk "{disk}" is left out, because {why}.')
+            context.inform(logging.WARNING, about_disks(f"Left out {{disks}} ({why})", disk))
         else:
             images[disk] = files[disk]
     if not images:
@@ -99,11 +109,11 @@ def require_snapshot_name(name: str, config: Config) -> None:
 def _why_left_out(disk: DiskConfig, image: Path | None) -> str | None:
     """Return why a snapshot of all disks, or of a whole target, leaves this disk out, or None."""
     if disk.cdrom:
-        return "it is a DVD drive"
+        return "DVD drive"
     if not disk.is_in_target_snapshots:
-        return "it is read-only" if disk.read_only else "its data is lost when the server stops"
+        return "read-only" if disk.read_only else "discarded when the server stops"
     if image is None or _is_device(image):
-        return "it is not stored in an image file"
+        return "not stored in an image file"
     return None
 
 

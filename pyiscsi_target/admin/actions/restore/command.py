@@ -17,6 +17,7 @@ from ....config.model import Config
 from ....disks.identity.document import served_seeds
 from ....state.store import StateReader
 from ....util.errors import ErrorKind, ExpectedError, Undecided, UsageError
+from ....util.long_lists import merged
 from ....util.remedy import Remedy
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
@@ -354,7 +355,7 @@ def _combined(outcomes: Sequence[Outcome]) -> Outcome:
     """Return the outcome for all disks. The facts about a single disk are those of the first."""
     return replace(
         outcomes[0],
-        lines=tuple(line for outcome in outcomes for line in outcome.lines),
+        lines=tuple(merged(line for outcome in outcomes for line in outcome.lines)),
         errors=tuple(error for outcome in outcomes for error in outcome.errors),
         changes=tuple(change for outcome in outcomes for change in outcome.changes),
         harmful=tuple(reason for outcome in outcomes for reason in outcome.harmful),

@@ -26,6 +26,7 @@ from ....storage.file.new_file import TEMPORARY_PREFIX
 from ....storage.schemes import image_path
 from ....util.errors import ExpectedError
 from ....util.files import discard
+from ....util.long_lists import about_disks
 from ....util.permissions import make_directories_for
 from ....util.progress import Progress
 from ...control import ControlError, Incoming, Json, answer_in, ask
@@ -173,7 +174,7 @@ def write(plan: RestorePlan, restore: RunningRestore) -> Outcome:
             _recreate(disk, plan, restore)
         case Way.REPLACE:
             _replace(disk, plan, restore)
-    line = f'Restored disk "{disk.name}" from {plan.copy.backup.path}.'
+    line = about_disks(f"Restored {{disks}} from {plan.copy.backup.path}", disk.name)
     return replace(plan.outcome(), lines=(line,))
 
 

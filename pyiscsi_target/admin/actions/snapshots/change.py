@@ -8,6 +8,7 @@ from pydantic import Field
 from ....config.model import Config
 from ....server.reload.change import Detail, Difference, Subject
 from ....util.errors import UsageError
+from ....util.long_lists import about_disks
 from ...control import Json
 from ..action import Action, Button, Description, Disks, Flags, FormField, Text
 from ..context import ActionContext, Outcome, change
@@ -63,8 +64,8 @@ class ChangeSnapshot(Action):
                 disks += others
         facts = {"snapshot": self.snapshot, "disks": disks}
         if not context.dry_run:
-            lines = (f'Changed snapshot "{self.snapshot}" of disk "{disk}".' for disk in disks)
-            return Outcome(tuple(lines), result=facts)
+            line = about_disks(f'Changed snapshot "{self.snapshot}" of {{disks}}', *disks)
+            return Outcome((line,), result=facts)
         changes = (
             change("changed", Subject("snapshot", self.snapshot, Subject("disk", disk)), details)
             for disk, label in labels.items()

@@ -29,6 +29,7 @@ class DeleteSnapshot(SnapshotAction):
 
     A VHD or VHDX snapshot is merged with the image that depends on it, while the disk stays online.
     If the command is interrupted, the snapshot can no longer be restored; run it again.
+    You can omit DISK if only the disks of one target have the snapshot.
     """
 
     command = "disk delete-snapshot"
@@ -40,7 +41,7 @@ class DeleteSnapshot(SnapshotAction):
         "Delete snapshot",
         destructive=True,
     )
-    result = 'Deleted snapshot "{snapshot}" of disk "{disk}".'
+    result = 'Deleted snapshot "{snapshot}" of {disks}'
     cancellable = True
 
     action: Literal["delete-snapshot"] = "delete-snapshot"

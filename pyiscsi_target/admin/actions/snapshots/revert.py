@@ -19,6 +19,7 @@ from ....storage.images.snapshots import (
     snapshot_size,
 )
 from ....util.errors import ErrorKind, ExpectedError, Undecided
+from ....util.long_lists import about_disks, merged
 from ...control import ControlError, Json
 from ...control.requests import describe_disks
 from ...control.responses import SnapshotReservations, SnapshotResponse
@@ -64,8 +65,7 @@ class RevertToSnapshot(SnapshotAction):
     button = Button(
         "image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore", destructive=True
     )
-    result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
-    advice = "To keep the current data, create a snapshot first."
+    result = 'Restored {disks} from snapshot "{snapshot}"'
 
     __qualname__ = "Restore"  # the name under which the API has released this action's schema
 
@@ -210,6 +210,7 @@ class RevertToSnapshot(SnapshotAction):
             raise ControlError(f"{error}, so the result is unknown; {advice}") from error
 
     def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
+        context.explain("To keep the current data, create a snapshot first.")
         if not (self.alone or isinstance(context, ImageFiles)):
             warn_of_detached_disks(self.snapshot, response.disks, config, context)
         reports = response.reservations  # empty for image files
@@ -261,10 +262,12 @@ class RevertToSnapshot(SnapshotAction):
                     f" not be saved: {report.error}; correct that, then repeat the restore"
                 )
             elif report.is_recorded:
-                lines.append(f'Restored the reservations of disk "{disk}" ({_holder(report)}).')
+                template = f"Restored the reservations of {{disks}} ({_holder(report)})"
+                lines.append(about_disks(template, disk))
             else:
-                lines.append(f'Cleared the reservations of disk "{disk}" (no readable record).')
-        return Outcome(tuple(lines), tuple(errors))
+                template = "Cleared the reservations of {disks} (no readable record)"
+                lines.append(about_disks(template, disk))
+        return Outcome(tuple(merged(lines)), tuple(errors))
 
     def after_ctrl_c(
         self, context: ActionContext, images: Mapping[str, Path], changed: ChangedDisks

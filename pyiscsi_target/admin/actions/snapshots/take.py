@@ -29,8 +29,8 @@ from .delete import deletion_command, explaining_partial_snapshot
 class TakeSnapshot(SnapshotAction):
     """Create a snapshot called SNAPSHOT of each DISK, all at the same point in time.
 
-    Without DISK, it covers all writable image files in the config. The snapshot also records each
-    disk's persistent reservations.
+    Without DISK or --target, it covers all writable image files in the config. The snapshot also
+    records each disk's persistent reservations.
 
     VHD and VHDX snapshots are instant: DISK becomes a differencing image of its snapshot. Raw
     images are copied, which takes no space on file systems that support reflinks.
@@ -42,7 +42,7 @@ class TakeSnapshot(SnapshotAction):
     command = "disk snapshot"
     summary = "Create a snapshot of one or more disks."
     button = Button("image", "Create snapshot", 'Create a snapshot of "{disk}"', "Create snapshot")
-    result = 'Created snapshot "{snapshot}" of disk "{disk}".'
+    result = 'Created snapshot "{snapshot}" of {disks}'
 
     action: Literal["snapshot"] = "snapshot"
     snapshot: Annotated[Text, FormField("Snapshot name", choices="new snapshot")]

@@ -41,8 +41,11 @@ def snapshot_files(config):
 async def test_snapshot_without_disks_covers_those_of_a_job_and_names_the_others(config):
     result = await change(config, "disk", "snapshot", "start")
     assert result["disks"] == ["quorum", "data"]
-    left_out = [warning.split('"')[1] for warning in result["warnings"]]
-    assert left_out == ["tools", "scratch", "memory", "dvd"]
+    assert result["warnings"] == [
+        'Left out disk "tools" (read-only).',
+        "Left out 2 disks (discarded when the server stops): scratch, memory.",
+        'Left out disk "dvd" (DVD drive).',
+    ]
     await succeeds("disk", "snapshot", "config.toml", "second")
     await succeeds("disk", "snapshot", "third")
     assert len(snapshot_files(config)) == 6
