@@ -18,7 +18,9 @@ from pyiscsi_target.backup.manifest import (
     read_verification,
 )
 from pyiscsi_target.backup.pruning import require_unlocked
+from pyiscsi_target.backup.reading import file_digest
 from pyiscsi_target.backup.restore import salvage
+from pyiscsi_target.backup.restore.saved_config import small_file
 from pyiscsi_target.backup.restore.search import search
 from pyiscsi_target.backup.verification import changed_files
 from pyiscsi_target.storage.file.errors import storage_error
@@ -81,6 +83,22 @@ def test_question_about_an_unreachable_file_has_no_answer(chain, name):
     ask()
     with failing(path), raises_drive_error():
         ask()
+
+
+@pytest.mark.parametrize(
+    ("name", "question"),
+    [
+        ("state/identities.json", lambda backup: backup.records),
+        ("config.toml", lambda backup: small_file(backup, "config.toml")),
+    ],
+)
+def test_unreachable_file_of_an_older_release_is_not_damaged(chain, name, question):
+    """Those manifests have only the digests of the small files."""
+    backup = Backup.load(chain.backups()[0])
+    digests = {name: file_digest((backup.path / name).read_bytes())}
+    backup.manifest = backup.manifest.model_copy(update={"files": {}, "file_digests": digests})
+    with failing(backup.path / name), raises_drive_error():
+        question(backup)
 
 
 def test_manifest_is_unknown_only_if_both_copies_are_unreachable(chain):

@@ -6,13 +6,14 @@ import pytest
 
 from pyiscsi_target.admin.last_backups.results import load_results
 from pyiscsi_target.app import Application, StartError
+from pyiscsi_target.disks import served
 from pyiscsi_target.disks.hosts.record import DOCUMENT, stored_record
 from pyiscsi_target.disks.identity.detached import has_changed_while_detached, recorded_images
 from pyiscsi_target.disks.identity.document import load_records
 from pyiscsi_target.disks.stored.restore_marker import restore_again, why_awaited
 from pyiscsi_target.state.store import StateReader, is_in_use
 from tests.support.frontends.commands import succeeds
-from tests.support.scenarios.stale_hosts import DISKS, Lab, write
+from tests.support.scenarios.stale_hosts import DISKS, NODE, Lab, write
 from tests.support.system.failing_calls import REASON, failing, raises_drive_error
 
 
@@ -92,8 +93,13 @@ async def test_detached_image_whose_time_is_unreachable_has_not_changed(lab):
             assert not has_changed_while_detached(record, image, lab.state)
 
 
-async def test_restored_identity_makes_its_absent_hosts_stale(lab):
-    """A lab that has lost only its identities still knows the hosts of the former ones."""
+async def test_absent_hosts_are_durably_stale_before_their_identity_returns(lab, monkeypatch):
+    def confirm(*arguments):
+        stale.extend(host for disk in lab.stored()["disks"].values() for host in disk["stale"])
+        return real(*arguments)
+
+    stale, real = [], served.confirm_identities
+    monkeypatch.setattr(served, "confirm_identities", confirm)
     backups = lab.directory.parent / "backups"
     lab.configure({"data": DISKS["data"]})
     async with lab.serving():
@@ -103,6 +109,7 @@ async def test_restored_identity_makes_its_absent_hosts_stale(lab):
         file.unlink()
     async with lab.serving():
         await lab.run("backups restore-identity")
+        assert stale == [NODE]
         assert not await write(await lab.connect())
 
 

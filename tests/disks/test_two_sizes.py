@@ -4,13 +4,14 @@ import pytest
 
 from pyiscsi_target.disks.identity.document import DOCUMENT
 from pyiscsi_target.state.store import StateStore
-from pyiscsi_target.storage.images.snapshots import snapshot_size, take_snapshot
+from pyiscsi_target.storage.images.snapshots import snapshot_size, snapshot_sizes, take_snapshot
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import config_of, run_on_server_loop, serving
 from tests.support.storage.vhd_files import put, with_creator
+from tests.support.system.failing_calls import failing, raises_drive_error
 
 SIZE = 33 << 20
 SHOWN = geometry_of(SIZE).size_bytes
@@ -76,3 +77,10 @@ def test_replacement_file_is_served_with_its_own_size(tmp_path):
     (tmp_path / "a.vhd").unlink()
     put(tmp_path / "a.vhd", with_creator(b"vpc ", new_fixed(SIZE + (1 << 20))))
     assert served_size(tmp_path) == SIZE + (1 << 20)
+
+
+def test_snapshot_has_no_size_while_the_image_that_records_it_is_unreachable(tmp_path):
+    image = put(tmp_path / "disk.vhd", with_creator(b"vpc ", new_dynamic(SIZE)))
+    snapshot = take_snapshot(image, "old")
+    with failing(image, "open"), raises_drive_error():
+        snapshot_sizes([snapshot])

@@ -5,9 +5,12 @@ import errno
 import pytest
 
 from pyiscsi_target.admin.actions.disks.snapshot_selection import disks_with_snapshot
+from pyiscsi_target.backup.restore.decision import Evidence, Survivor
+from pyiscsi_target.backup.restore.survivors import SurvivingState
 from pyiscsi_target.cli.serve.create_missing import create_missing_images
 from pyiscsi_target.config.editing import edit
 from pyiscsi_target.config.load import ConfigError, load_config
+from pyiscsi_target.storage.formats import ImageFormat
 from tests.support.storage.backups import run
 from tests.support.storage.images import MIB
 from tests.support.storage.losses import Loss
@@ -54,6 +57,14 @@ def test_recovery_does_not_overlook_an_image_that_it_cannot_read(lab):
     with failing(moved, "stat"):
         assert REASON in lab.recover(status=1)
     assert not load_config(lab.config).disks
+
+
+def test_recovery_does_not_guess_whether_an_image_is_the_one_that_was_served(lab):
+    state = SurvivingState(lab.state_dir)
+    survivor = Survivor(lab.images["b"], ImageFormat.RAW, Evidence.PLACE)
+    assert not state.describes("a", survivor)
+    with failing(lab.images["a"]), raises_drive_error():
+        state.describes("a", survivor)
 
 
 def test_restore_does_not_replace_a_server_whose_config_is_unreachable(lab):
@@ -104,3 +115,9 @@ def test_missing_images_are_created_although_another_one_is_unreachable(lab):
     with failing(lab.images["a"], "stat"):
         create_missing_images(config.model_copy(update={"disks": disks}), lab.directory)
     assert lab.data() == lab.disks
+
+
+def test_disk_whose_image_is_unreachable_may_have_newer_data_than_the_backup(lab):
+    with failing(lab.images["b"], "stat"):
+        refusal = run("backups", "restore", lab.config, lab.destination, "a", status=None)
+    assert "newer data" in refusal

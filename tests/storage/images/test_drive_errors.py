@@ -2,6 +2,7 @@
 
 import errno
 import os
+from pathlib import Path
 
 import pytest
 
@@ -131,3 +132,7 @@ def test_damaged_namesake_does_not_hide_an_error_of_the_real_parent(image):
 def test_directory_that_is_named_like_an_image_needs_no_parent(tmp_path):
     (directory := tmp_path / "old.vhdx").mkdir()
     assert orphans.parent_of(directory, strict=True) is None
+
+
+def test_device_that_is_no_image_is_not_locked():
+    assert not is_locked(Path(os.devnull))

@@ -64,7 +64,7 @@ async def test_smaller_size_gets_the_same_refusal_if_data_lies_beyond_it(tmp_pat
     [
         (ExpectedError("try again"), False),
         (ExpectedError("refused").with_remedy(Remedy("Reload", "reload")), True),
-        (UsageError("invalid"), True),
+        (UsageError("invalid").of_kind(ErrorKind.IN_USE), True),
     ],
 )
 async def test_refusal_is_final_if_it_has_a_remedy_or_the_request_is_invalid(error, is_final):
