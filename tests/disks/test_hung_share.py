@@ -6,6 +6,8 @@ import pytest
 
 from pyiscsi_target.admin.actions.disk_inventory import read_inventory
 from pyiscsi_target.admin.actions.disks.web_images import list_directories
+from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
+from pyiscsi_target.app import ownership
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.dependents.lookup import Dependents
 from pyiscsi_target.storage.base import ImageKind, StorageError
@@ -191,3 +193,26 @@ async def test_command_reports_what_it_has_skipped(lab, tmp_path, command):
     with hung_share(lab.nas):
         result = await lab.succeeds(*words)
     assert result.stderr.count(SKIPPED) == 1, result.output
+
+
+@pytest.mark.slow
+async def test_snapshot_job_reports_what_it_has_skipped(lab):
+    lab.add_child_of_golden(lab.data.with_stem("stranger"))
+    lab.file.write_text(
+        f'{lab.file.read_text()}\n[snapshot_jobs.auto]\ndisks = ["data"]\nkeep = 1\n'
+    )
+    async with lab.serving():
+        with hung_share(lab.nas):
+            for _ in range(2):
+                result = await run_snapshot_job(
+                    "auto", load_config(lab.file), lab.file, lambda report: None
+                )
+    assert not result.errors
+    assert sum(line.startswith(SKIPPED) for line in result.output) == 1
+    assert len([*lab.data.parent.glob("data@*.vhdx")]) == 1
+
+
+async def test_server_starts_without_examining_the_first_disk(lab, monkeypatch):
+    monkeypatch.setattr(ownership, "has_no_images", None)
+    async with lab.serving():
+        await succeeds("health", lab.file)
