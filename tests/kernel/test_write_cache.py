@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.iscsi.constants import TaskManagement
 from tests.kernel.guest import TEST_TIMEOUT_S, booted
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to
@@ -43,6 +43,26 @@ def reset_from_another_node(server):
             await node.task_management(TaskManagement.LOGICAL_UNIT_RESET, 0)
 
     asyncio.run(reset())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", ["exclusive access", "RESERVE(6)"])
+def test_host_that_starts_under_a_reservation_flushes(linux, tmp_path, kind):
+    async def start_host(server):
+        async with Session.connect(Portal(*server.address), TARGET, Initiator()) as node:
+            await node.ready(0)
+            if kind == "RESERVE(6)":
+                await node.good("RESERVE(6)", 0, bytes.fromhex("160000000000"))
+            else:
+                await Reservations(node, 0).register(1)
+                await Reservations(node, 0).reserve(1, ReservationType.EXCLUSIVE_ACCESS)
+            await asyncio.to_thread(log_in, linux)
+
+    setup = Setup({"data": {"path": tmp_path / "data.img", "size": "8 MiB"}})
+    with serving_to(linux, setup, tmp_path) as server:
+        asyncio.run(start_host(server))
+        assert flushes(linux)
+        log_out(linux)
 
 
 @pytest.mark.exhaustive
