@@ -97,13 +97,34 @@ async def test_new_secret_warns_only_of_the_hosts_that_it_locks_out(tmp_path):
         others = Initiator(name=OTHER, credentials=Credentials("own", b"mine-secret-16-b"))
         locked_out = Initiator(credentials=Credentials("all", b"target-secret-16-b"))
         async with Session.connect(portal, TARGET, others):
-            done = await asyncio.to_thread(target, "secret", file, "--dry-run")
+            done = await succeeds("target", "secret", file, "--dry-run")
             assert "interruption" not in done.stderr
             async with Session.connect(portal, TARGET, locked_out):
-                done = await asyncio.to_thread(target, "secret", file, "--dry-run")
+                preview = ("target", "secret", file, "--dry-run", "--stdin")
+                done = await succeeds(*preview, stdin="a-chosen-secret")
                 assert f"brief interruption: {locked_out.name}" in done.stderr
         assert (await asyncio.to_thread(target, "secret", file, "--remove")).exit_code == 0
     assert (tmp_path / "target").exists()
+
+
+async def test_random_secret_does_not_replace_one_that_a_connected_host_uses(tmp_path):
+    file, secret_file = tmp_path / "config.toml", tmp_path / "config.chap-secret"
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        portal = Portal(*live.address())
+        async with Session.connect(portal, TARGET):  # this host uses no secret
+            await succeeds("target", "secret", file)
+            await succeeds("target", "secret", file)
+        secret = secret_file.read_bytes()
+        node = Initiator(credentials=Credentials("initiator", secret))
+        async with Session.connect(portal, TARGET, node):
+            for options in ([], ["--user", "other"], ["--dry-run"]):
+                refusal = await fails("target", "secret", file, *options, status=2)
+                for fact in (node.name, str(secret_file), "--keep-old", "--stdin"):
+                    assert fact in refusal
+                assert secret.decode() not in refusal
+            assert secret_file.read_bytes() == secret
+            await succeeds("target", "secret", file, "--stdin", stdin="a-chosen-secret")
+            await succeeds("target", "secret", file, "--keep-old")
 
 
 def test_a_secret_is_added_to_each_form_of_a_table(tmp_path):

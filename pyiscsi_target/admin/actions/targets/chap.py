@@ -23,7 +23,7 @@ from ....config.tables.authentication import CHAP_KEYS
 from ....config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, likely_typo
 from ....server.access.acl import ConfiguredTargets
 from ....server.reload.change import Difference, Subject
-from ....util.errors import UsageError
+from ....util.errors import ErrorKind, UsageError
 from ....util.os_errors import reason
 from ....util.shell import quote, quote_for_cmdlet
 from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
@@ -52,9 +52,9 @@ class SetChapSecret(Action):
     """Set a target's CHAP secret. It is generated randomly unless you use --stdin.
 
     This command replaces the current secret. To look that up instead, read the file that the
-    target's `secret_file` key specifies in the config, or click Show secret in the web UI. If a
-    random secret replaces it, a copy is saved. A secret that you enter with --stdin replaces it
-    without a copy.
+    target's `secret_file` key specifies in the config, or click Show secret in the web UI. A random
+    secret replaces it only if no connected host uses it, and a copy is saved. A secret that you
+    enter with --stdin always replaces it, without a copy.
 
     Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs
     out) and cannot reconnect with it after an interruption. To rotate a secret without downtime:
@@ -140,6 +140,8 @@ class SetChapSecret(Action):
         if self.secret is not None:
             secret = check_secret(self.secret.get_secret_value(), "secret", context)
             _reject_mutual_secret(secret, config)
+        elif replaces and chaps and chaps[0].secret.is_available:
+            _require_unused(context, config, target)
         if not chaps:
             context.explain(
                 "This target does not use CHAP yet. Initiators will need this secret to log in,"
@@ -357,22 +359,38 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
         )
 
 
+def _require_unused(context: ActionContext, config: Config, target: str) -> None:
+    """Raise UsageError if a connected initiator has logged in with the target's only secret."""
+    (chap,) = config.targets[target].chap
+    users = _chap_users(context, config, target)
+    if initiators := sorted({name for name, user in users if user == chap.user}):
+        remedy = context.wording(
+            cli=f"to see it, read {chap.secret.path}; to change it, use --keep-old or --stdin",
+            web="to change it, keep it valid beside the new one, or enter a secret",
+        )
+        message = f"the CHAP secret of target {target} is in use by {listed(initiators)}; {remedy}"
+        raise UsageError(message).of_kind(ErrorKind.IN_USE)
+
+
+def _chap_users(context: ActionContext, config: Config, target: str) -> set[tuple[str, object]]:
+    """Return the connected initiators without their own secret, each with its CHAP user name."""
+    targets = ConfiguredTargets(config)
+    return {
+        (session["initiator"], session["parameters"].get("chap_user"))
+        for session in host_sessions(context.sessions(config))
+        if session["target"] == target
+        and targets.authentication(target, session["initiator"], source_of(session))
+        is targets.get(target)
+    }
+
+
 def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> None:
     """Warn of the connected initiators that will need the new secret for their next login.
 
     The server cannot give this warning itself, because a dry run does not write the secret file
     that it would have to read.
     """
-    targets = ConfiguredTargets(config)
-    initiators = {
-        session["initiator"]
-        for session in host_sessions(context.sessions(config))
-        if session["target"] == target
-        # Skip the initiators that have their own secret.
-        and targets.authentication(target, session["initiator"], source_of(session))
-        is targets.get(target)
-    }
-    if initiators:
+    if initiators := {name for name, _ in _chap_users(context, config, target)}:
         context.inform(
             logging.WARNING,
             "Open sessions are not affected, but these initiators will need the new secret to log"
