@@ -10,13 +10,14 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from struct import Struct
+from typing import BinaryIO
 
 from crc32c import crc32c
 
 from ..storage.base import Buffer
 from ..storage.dirty_bitmap import BLOCK_CHUNKS, CHUNK_BYTES
 from ..storage.file.errors import mapped_errors
-from ..util.files import suppress_file_errors
+from ..util.files import keeping_drive_errors, suppress_damage, suppress_file_errors
 from ..util.regular_file import open_regular
 from ..util.rounding import div_round_up
 
@@ -58,18 +59,28 @@ def pack_record(block: int, digests: Buffer) -> bytes:
 def read_records(image: Path, size_bytes: int) -> Iterator[tuple[int, bytes]]:
     """Yield (block, digests) from the intact records. Callers count them to detect damage.
 
-    Raises StorageError for an error of the drive, because a missing record would mean zeroes.
+    Raises StorageError if the drive is unreachable.
     """
     last, end = -1, div_round_up(size_bytes, BLOCK_CHUNKS * CHUNK_BYTES)
     path = checksum_file(image)
     with mapped_errors(path), suppress_file_errors(OSError), open_regular(path) as file:
-        for _ in range(end):
-            if len(raw := file.read(_RECORD.size)) < _RECORD.size:
+        for index in range(end):
+            if (raw := _read_record(file, index)) is None:
+                continue
+            if len(raw) < _RECORD.size:
                 return
             block, digests, crc = _RECORD.unpack(raw)
             if crc == crc32c(raw[:-4]) and last < block < end:
                 last = block
                 yield block, digests
+
+
+def _read_record(file: BinaryIO, index: int) -> bytes | None:
+    """Return the next record, which has this index, or skip it if it is in a bad sector."""
+    with suppress_damage(OSError), keeping_drive_errors():
+        return file.read(_RECORD.size)
+    file.seek((index + 1) * _RECORD.size)
+    return None
 
 
 class Records:

@@ -25,6 +25,7 @@ from ..storage.file_names import why_invalid
 from ..storage.formats import ImageFormat
 from ..util.durability import sync_directory
 from ..util.errors import ExpectedError, UsageError
+from ..util.failures import Failure, failure_of
 from ..util.files import (
     LONG_RETRY_S,
     entries_below,
@@ -32,10 +33,11 @@ from ..util.files import (
     exists,
     if_visible,
     is_dir,
-    is_drive_error,
+    is_unreachable,
     lexists,
     remove_tree,
     rename,
+    suppress_damage,
     suppress_file_errors,
 )
 from ..util.os_errors import reason
@@ -87,10 +89,11 @@ class Backup:
     manifest: Manifest | None = None
     error: str | None = None  # also set if only one copy of the manifest is damaged
     verification: Verification = field(default_factory=Verification)
+    is_unread: bool = False  # a copy of the manifest is denied or in a bad sector, not corrupt
 
     @classmethod
     def load(cls, path: Path) -> Backup:
-        """Read a backup's manifest and results. Raises StorageError for an error of the drive."""
+        """Read a backup's manifest and results. Raises StorageError if the drive is unreachable."""
         backup = cls(path, verification=read_verification(path))
         failure = None
         for name in MANIFESTS:
@@ -99,7 +102,8 @@ class Backup:
                     backup.manifest = read_manifest(path / name)
                 except ManifestError as error:
                     backup.error = backup.error or str(error)
-                    failure = error if is_drive_error(error) else failure
+                    backup.is_unread |= failure_of(error) in (Failure.DAMAGED, Failure.DENIED)
+                    failure = error if is_unreachable(error) else failure
         if backup.manifest is None and failure is not None:
             raise StorageError(StorageFault.MEDIUM, str(failure)) from failure
         return backup
@@ -119,7 +123,7 @@ class Backup:
     def records(self) -> Records:
         """The identity records that were saved in this backup. Empty if they are damaged."""
         manifest, name = self.manifest, f"{STATE}/{DOCUMENT}.json"
-        with mapped_errors(self.path / name), suppress_file_errors(OSError, StateError):
+        with mapped_errors(self.path / name), suppress_damage(OSError, StateError):
             if manifest is not None and name in manifest.files:
                 return records_in(decode(manifest.content_of(name), name).document)
             return records_in(decode(read_small(self.path / name), name).document)

@@ -20,7 +20,7 @@ from ..storage.file.errors import mapped_errors
 from ..storage.formats import format_of
 from ..util.durability import replacing, synced_file
 from ..util.errors import ExpectedError
-from ..util.files import keeping_drive_errors, suppress_file_errors
+from ..util.files import keeping_drive_errors, suppress_damage
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner
 from ..util.regular_file import open_regular
@@ -237,7 +237,7 @@ def _digest(envelope: object) -> str:
 
 def read_verification(backup: Path) -> Verification:
     """Return a backup's recorded verification results, if any are intact. Raises StorageError."""
-    with mapped_errors(backup / VERIFICATION), suppress_file_errors(OSError, ValueError):
+    with mapped_errors(backup / VERIFICATION), suppress_damage(OSError, ValueError):
         return Verification.model_validate_json(read_small(backup / VERIFICATION))
     return Verification()
 

@@ -145,6 +145,16 @@ def suppress_file_errors(*types: type[Exception]) -> Iterator[None]:
             raise
 
 
+@contextmanager
+def suppress_damage(*types: type[Exception]) -> Iterator[None]:
+    """Like `suppress_file_errors`, for a backup's file, in which a bad sector is damage too."""
+    try:
+        yield
+    except types as error:
+        if is_unreachable(error):
+            raise
+
+
 def status_of(path: str | Path, *, follow_symlinks: bool = True) -> os.stat_result | None:
     """Return a file's status, or None if it is absent."""
     try:

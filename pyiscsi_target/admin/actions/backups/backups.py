@@ -23,8 +23,8 @@ from ....backup.offline_lock import holding
 from ....backup.pruning import has_unfinished, remove_unfinished
 from ....backup.verification import verify_images
 from ....config.model import Config
-from ....util.errors import ErrorKind, UsageError
-from ....util.files import exists, is_symlink, lexists
+from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ....util.files import exists, is_symlink, lexists, status_of
 from ...control import Json, NotRunning, ask
 from ...control.events import report_event
 from ...control.requests import describe_disks
@@ -100,6 +100,7 @@ def _verify(
     since_s: float,
 ) -> Outcome:
     destination = folder.parent if is_backup(folder) else folder
+    device = destination.stat().st_dev
     denied = {backup: why for backup in backups if (why := backup.why_denied())}
     errors = [f"{backup.path.name} cannot be verified: {why}" for backup, why in denied.items()]
     backups = [backup for backup in backups if backup not in denied]
@@ -110,6 +111,8 @@ def _verify(
     # A backup with --keep may have removed some meanwhile.
     everything = [backup for backup in everything if exists(backup.path)]
     problems = {backup: problems_in(backup) for backup in reversed(everything)}
+    if (status := status_of(destination)) is None or status.st_dev != device:
+        raise ExpectedError(f"{destination}: has disappeared meanwhile; check its drive")
     is_damaged = any(problems.get(backup) for backup in backups)
     lines, damaged = [], []
     for backup, texts in problems.items():
