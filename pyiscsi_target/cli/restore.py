@@ -79,8 +79,9 @@ def restore(
 
     FOLDER is a single backup, or a destination, whose newest complete and intact backup is used.
     If there is none, the intact disks of the best one are restored, and the exit status is 1.
-    A backup whose targets or secrets are outdated is used only if FOLDER specifies it. Nothing is
-    overwritten. Backups do not include snapshots.
+    A backup whose targets or secrets are outdated is used only if FOLDER specifies it, and a target
+    that has had CHAP enabled since is left disabled. Nothing is overwritten. Backups do not include
+    snapshots.
 
     To restore disks of an existing server, use `backups restore`.
     """

@@ -2,12 +2,12 @@
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...config.editing.edit import set_portals, set_web
+from ...config.editing.edit import set_enabled, set_portals, set_web
 from ...config.editing.toml_layout import dump_toml, parse_toml
 from ...config.load import load_config
 from ...config.messages import spell
@@ -34,6 +34,7 @@ def write_config(
     backup: Backup,
     new: Path,
     formats: Mapping[str, ImageFormat],
+    disabled: Collection[str],
     inform: Inform,
     *,
     as_copy: bool,
@@ -41,7 +42,8 @@ def write_config(
 ) -> None:
     """Write the config, the secrets and the state of a backup into the directory `new`.
 
-    `formats` has the image format of each disk in the backup. See `RestoreOptions` for the rest.
+    `formats` has the image format of each disk in the backup, and `disabled` the targets to
+    disable. See `RestoreOptions` for the rest.
     """
     manifest = backup.manifest
     assert manifest is not None
@@ -57,7 +59,7 @@ def write_config(
             inform(logging.WARNING, text)
     for name in LOCAL_DOCUMENTS:
         remove(new / STATE / f"{name}.json", missing_ok=True)
-    records = _adapt_config(new / CONFIG, backup, formats, inform, as_copy, portals)
+    records = _adapt_config(new / CONFIG, backup, formats, disabled, inform, as_copy, portals)
     identities = new / STATE / f"{DOCUMENT}.json"
     if as_copy:
         remove_tree(new / STATE)  # so that the server generates new identities
@@ -74,6 +76,7 @@ def _adapt_config(
     file: Path,
     backup: Backup,
     formats: Mapping[str, ImageFormat],
+    disabled: Collection[str],
     inform: Inform,
     as_copy: bool,
     portals: Sequence[str],
@@ -84,8 +87,10 @@ def _adapt_config(
     if as_copy:
         for name in config.targets:
             quoted = rf"([\"']){re.escape(name)}\1"
-            text = re.sub(quoted, f'"{_name_of_copy(name)}"', text, flags=re.IGNORECASE)
+            text = re.sub(quoted, f'"{name_of_copy(name)}"', text, flags=re.IGNORECASE)
     document = parse_toml(text)
+    for name in disabled:
+        set_enabled(document, name_of_copy(name) if as_copy else name, False)
     tables, records = document.get("disks", {}), {}
     for name in persistent_disks(text):
         records[name] = DiskRecord(ImageFormat.RAW)
@@ -164,6 +169,6 @@ def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[s
     return [f"0.0.0.0:{old[0].port}", f"[::]:{old[0].port}"]
 
 
-def _name_of_copy(target: str) -> str:
+def name_of_copy(target: str) -> str:
     """Return the target name for a copied server, so that hosts do not take it for the original."""
     return f"{target if target.startswith('iqn.') else f'{_NAMING_AUTHORITY}:{target}'}-copy"

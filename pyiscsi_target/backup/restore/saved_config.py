@@ -18,14 +18,14 @@ from pydantic import BaseModel, Field, ValidationError
 
 from ...config.load import ConfigError, config_from_text
 from ...config.messages import KeyPath
-from ...config.model import Config, DiskConfig
+from ...config.model import Config, DiskConfig, TargetConfig
 from ...config.tables.fields import Reach, Trait, keys_reaching, keys_with
 from ...disks.identity.document import DOCUMENT, records_in
 from ...state.state_file import Document, decode
 from ...storage.formats import ImageFormat
 from ...storage.schemes import NO_DISC, is_volatile
 from ...util.errors import ExpectedError
-from ...util.files import suppress_file_errors
+from ...util.files import suppress_damage
 from ..destination import Backup, backups_in
 from ..manifest import CONFIG, DISKS, STATE, read_small
 from ..portable import set_image
@@ -116,6 +116,14 @@ class SavedConfig:
         seeds = {name: self.backup.seeds.get(name, name) for name in self.config.disks}
         return {name: by_seed[seed] for name, seed in seeds.items() if seed in by_seed}
 
+    def targets_in(self, later: SavedConfig, name: str) -> list[TargetConfig]:
+        """Return the target with this name in a `later` config, or else those with its disks."""
+        targets = later.config.targets
+        if name in targets:
+            return [targets[name]]
+        disks = {*map(self.names_in(later).get, self.config.targets[name].disks)}
+        return [target for target in targets.values() if not disks.isdisjoint(target.disks)]
+
     def access(self) -> tuple[object, ...]:
         """Return the targets, the discovery rules and the secrets, for a comparison."""
         manifest = self.backup.manifest
@@ -165,7 +173,7 @@ def small_file(backup: Backup, name: str) -> bytes:
     if name in manifest.files:
         return manifest.content_of(name)
     if name in manifest.file_digests:
-        with suppress_file_errors(OSError):
+        with suppress_damage(OSError):
             if (
                 file_digest(content := read_small(backup.path / name))
                 == manifest.file_digests[name]

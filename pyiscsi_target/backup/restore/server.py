@@ -3,7 +3,7 @@
 import logging
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,7 +19,7 @@ from ...storage.formats import ImageFormat
 from ...storage.space import SpacePlan
 from ...util import shell
 from ...util.durability import sync_directory
-from ...util.errors import ErrorKind, ExpectedError, Undecided, UsageError
+from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ...util.files import (
     LONG_RETRY_S,
     entries_below,
@@ -38,6 +38,7 @@ from ...util.user_text import read_text
 from ..catalog import (
     Catalog,
     absent_warnings,
+    all_backups,
     job_destinations,
     responsive_backups,
     without_backups,
@@ -46,7 +47,6 @@ from ..destination import (
     UNFINISHED,
     Backup,
     Image,
-    backups_in,
     hand_over,
     is_backup,
     locked,
@@ -56,10 +56,11 @@ from ..manifest import CONFIG, DISKS, MAX_MANIFEST_BYTES, SECRETS, STATE
 from ..output_file import FileSystem
 from ..pruning import StillNeeded, require_unlocked
 from ..verification import Inform
-from .config import write_config
+from .access import require_newest_access, unprotected_targets
+from .config import name_of_copy, write_config
 from .extraction import extracted, new_images, require_space, usual_format
 from .salvage import Content, Inspector
-from .saved_config import SavedConfig, describe_missing_secret, newest_config
+from .saved_config import describe_missing_secret
 from .selection import Candidate, candidates_in
 from .survivors import FormerImage
 
@@ -130,28 +131,16 @@ def _write_small_files(
     options: RestoreOptions,
     backup: Backup,
     formats: Mapping[str, ImageFormat],
+    disabled: Collection[str],
     inform: Inform,
 ) -> Config:
     remove_tree(new)
     for directory in (new, new / DISKS, new / SECRETS, new / STATE):
         make_private_directory(directory)
-    write_config(backup, new, formats, inform, as_copy=options.as_copy, portals=options.portals)
+    write_config(
+        backup, new, formats, disabled, inform, as_copy=options.as_copy, portals=options.portals
+    )
     return load_config(new / CONFIG)
-
-
-def _require_newest_access(source: Path, backup: Backup, inform: Inform) -> None:
-    """Raise Undecided if a later backup in `source` has other targets or secrets than `backup`."""
-    later = [other for other in backups_in(source) if other.path.name > backup.path.name]
-    if not (readable := [other for other in later if other.manifest is not None]):
-        return
-    newest = newest_config([*readable, backup], inform)
-    if newest.access() != SavedConfig.of(backup).access():
-        raise Undecided(
-            f"Cannot restore, because {backup.path} would bring back targets, access rules or"
-            f" CHAP secrets that differ from the newer ones in {newest.backup.path}.",
-            "To restore the older disks with the newer config, use `backups restore-server`. To"
-            " restore one of these backups as it is, specify its path.",
-        )
 
 
 def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterator[str]:
@@ -186,7 +175,7 @@ def _alternatives(candidate: Candidate, inform: Inform) -> Iterator[str]:
     backup = candidate.backup
     destination = backup.path.parent
     of_jobs = job_destinations(backup)
-    backups = responsive_backups([destination, *of_jobs], [destination], inform)
+    backups = responsive_backups([destination, *of_jobs], [destination], inform).backups
     yield from absent_warnings(dict.fromkeys(without_backups(of_jobs, backups)), None)
     catalog = Catalog(backups, backup.records)
     for copy in candidate.images:
@@ -268,7 +257,9 @@ class _ImageRestore:
     def _write(self, candidate: Candidate, *, strict: bool) -> bool:
         """Restore a candidate. With `strict`, returns False at the first damaged disk."""
         options, backup = self._options, candidate.backup
-        _require_newest_access(self._source, backup, self._inform)
+        search = all_backups([backup.path.parent], [])
+        if not is_backup(self._source):
+            require_newest_access(backup, search, self._inform)
         if not options.dry_run:  # free the space that an earlier attempt's images take
             remove_tree(self._new)
         # Hold back the messages, which matter only if this backup turns out to be the one used.
@@ -284,7 +275,14 @@ class _ImageRestore:
         require_space(self._space, copies, self._file_system, note)
         formats = {name: usual_format(copy, original) for name, copy in backup.images.items()}
         formats |= {name: output.format for name, output in wanted.items()}
-        config = _write_small_files(self._new, options, backup, formats, note)
+        disabled = unprotected_targets(backup, search)
+        config = _write_small_files(self._new, options, backup, formats, disabled, note)
+        for name, why in disabled.items():
+            name = name_of_copy(name) if options.as_copy else name
+            words = ("pyiscsi-target", "target", "change", str(options.into / CONFIG), name)
+            command = shell.join((*words, "--state", "enabled"))
+            remedy = f"Set a secret with `target secret`, and then enable it: {command}"
+            note(logging.WARNING, f"Target {name} is left disabled, because {why}. {remedy}")
         disks = config.disks
         for text in (*_cautions(backup, config, options), *_alternatives(candidate, note)):
             note(logging.WARNING, text)

@@ -131,7 +131,7 @@ def _backup_of_group(
         return None
     known = known_destinations(config)
     available = responsive_backups(known, [config.server.backup_folder], context.inform)
-    backups = without_twins(config, available)
+    backups = without_twins(config, available.backups)
     catalog = Catalog(backups, load_records(StateReader(config.server.state_dir)))
     for disk in group:
         record = catalog.records.get(disk, IdentityRecord())

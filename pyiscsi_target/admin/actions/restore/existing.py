@@ -170,7 +170,7 @@ def _explain(plan: RestorePlan) -> None:
     """Tell the user about a restore's side effects, and about data that may be newer."""
     disk = plan.disk
     context = disk.context
-    backups = backups_everywhere(context, disk.config, plan.copy.backup.path)
+    backups = backups_everywhere(context, disk.config, plan.copy.backup.path).backups
     for text in other_copies(disk.config, plan.copy, backups):
         context.inform(logging.WARNING, text)
     if plan.adoption is not None:

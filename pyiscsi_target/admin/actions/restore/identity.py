@@ -48,7 +48,7 @@ class RestoreIdentity(Action):
         config = context.load()
         names = [require_disk(config, context.file, name) for name in self.disk]
         records = load_records(StateReader(config.server.state_dir))
-        backups = backups_everywhere(context, config)
+        backups = backups_everywhere(context, config).backups
         catalog = Catalog(backups, records)
         disks = names or unconfirmed_disks(config, records)
         lost = lost_identities(config, catalog, disks, by_name=bool(names))

@@ -89,7 +89,7 @@ class IdentityMatch:
             return None
         backup = self._copy.backup
         # Include the destination's other backups, because their order may reveal a wrong clock.
-        in_destination = all_backups([backup.path.parent], [])
+        in_destination = all_backups([backup.path.parent], []).backups
         other_backups = [other for other in in_destination if other.path != backup.path]
         catalog = Catalog([backup, *other_backups], self._records)
         orders_by_seed = catalog.orders(

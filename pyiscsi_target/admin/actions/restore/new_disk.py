@@ -6,12 +6,14 @@ from functools import partial
 from pathlib import Path
 
 from ....backup.destination import Backup, Image
+from ....backup.restore.access import require_readable_successors
 from ....backup.restore.salvage import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig, newest_config
 from ....backup.restore.survivors import FormerImage
 from ....config.access.acl_index import RuleIndex
+from ....config.disk_groups import companions, disk_groups
 from ....config.editing.edit import add_lun
-from ....config.editing.edit_jobs import set_job_disks
+from ....config.editing.edit_jobs import SNAPSHOT_JOBS, set_job_disks
 from ....config.load import config_error
 from ....config.messages import spell
 from ....config.model import DiskConfig, InitiatorRule, TargetConfig
@@ -21,6 +23,7 @@ from ....disks.identity.document import seeds_of
 from ....disks.stored.adoption import owner_of
 from ....state.store import StateReader
 from ....util.errors import ErrorKind, ExpectedError
+from ...control.command_line import command_line
 from ...last_backups.owners import successors_of
 from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
@@ -38,14 +41,16 @@ def restore_copy(
 ) -> Outcome:
     """Add a disk with a new identity from the first intact one of `images`."""
     copies = [image for image in images if image.seed == images[0].seed]
-    recovery = _recovery(context, copies, partial(_add_copy, name=name), damaged)
+    recovery = _recovery(
+        context, copies, partial(_add_copy, name=name), damaged=damaged, rejoins_targets=False
+    )
     return recovery.run(copy.backup for copy in copies).with_result(disk=name)
 
 
 def restore_deleted(context: ActionContext, content: Content, name: str) -> Outcome:
     """Add a deleted disk with its identity and its LUNs. The caller has accepted its `content`."""
     add = partial(_add_original, name=name)
-    recovery = _recovery(context, [content.image], add, damaged=True)
+    recovery = _recovery(context, [content.image], add, damaged=True, rejoins_targets=True)
     outcome = recovery.run_verified(content)
     explain_rescan(outcome, context)
     return outcome.with_result(disk=name)
@@ -55,7 +60,9 @@ def _recovery(
     context: ActionContext,
     copies: Sequence[Image],
     add: Callable[[Additions], Outcome],
+    *,
     damaged: bool,
+    rejoins_targets: bool,
 ) -> Recovery:
     config = context.load()
     permitted = directories_for_new_images(config, context.file)
@@ -67,7 +74,10 @@ def _recovery(
             raise ExpectedError(f"{copies[0].backup.path}: no copy is intact: {why}")
         former = FormerImage.of(copy.backup, copy.disk, copy)
         directory = old_directory(former, context.file, permitted) or permitted[0]
-        backups = backups_everywhere(context, config, copy.backup.path)
+        search = backups_everywhere(context, config, copy.backup.path)
+        if rejoins_targets:
+            require_readable_successors(copy.backup, search)
+        backups = search.backups
         later = [other for other in successors_of(copy.backup, backups) if _has_disk(other, copy)]
         return Plan(
             copy.backup,
@@ -163,7 +173,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
             add_mapping(context, new.edit, target, lun, name)
             mappings.append(describe_mapping(target, lun))
         mappings += _rejoin_lun_maps(new, target, last_name, name)
-    _rejoin_jobs(new, image, name)
+    _rejoin_jobs(new, last_name, name)
     context.explain("The disk will have its old serial number and WWN, but no reservations.")
     where = f"and mapped it {' and '.join(mappings)}" if mappings else "without a target"
     line = f'Restored disk "{name}" from {image.backup.path} to {path}, {where}.'
@@ -218,13 +228,26 @@ def _would_gain_access(
     return False
 
 
-def _rejoin_jobs(new: Additions, image: Image, name: str) -> None:
-    """Add a restored disk back to the snapshot jobs that listed it when it was backed up."""
-    for job_name, old in image.manifest.jobs.items():
-        job, disks = new.edit.config.snapshot_jobs.get(job_name), old.get("disks")
-        if not (isinstance(disks, list) and image.disk in disks):
+def _rejoin_jobs(new: Additions, disk: str, name: str) -> None:
+    """Add a restored disk back to the snapshot jobs that last listed it, as `disk`.
+
+    No backup knows of a later job, so warn of each other job that covers a disk of its group.
+    """
+    config, manifest = new.edit.config, new.plan.newest.backup.manifest
+    assert manifest is not None
+    for job_name, old in manifest.jobs.items():
+        job, disks = config.snapshot_jobs.get(job_name), old.get("disks")
+        if not (isinstance(disks, list) and disk in disks):
             continue
         if job is None:
             new.context.inform(logging.WARNING, f'Its snapshot job "{job_name}" no longer exists.')
         elif job.target is None and name not in job.disks:
             set_job_disks(new.edit.document, job_name, [*job.disks, name])
+    group = {*companions(disk_groups(new.plan.newest.config), [disk])}
+    for job_name, table in new.edit.document.get(SNAPSHOT_JOBS, {}).items():
+        covered = table.get("disks", [])
+        if name not in covered and not group.isdisjoint(covered):
+            options = [f"--disk={other}" for other in (*covered, name)]
+            command = command_line("schedule", "change", str(new.context.file), job_name, *options)
+            text = f'It is not in snapshot job "{job_name}". To add it, run: {command}'
+            new.context.inform(logging.WARNING, text)

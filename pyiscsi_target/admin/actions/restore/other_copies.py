@@ -7,6 +7,7 @@ from pathlib import Path
 from ....backup.catalog import (
     Absent,
     Catalog,
+    Search,
     absent_warnings,
     first_good,
     job_destinations,
@@ -25,18 +26,15 @@ from ..context import ActionContext
 
 def backups_everywhere(
     context: ActionContext, config: Config, named: Path | None = None, more: Collection[Path] = ()
-) -> list[Backup]:
-    """Return the backups in the `named` destination, in the known ones, and in `more`.
-
-    Those of twins are left out.
-    """
+) -> Search:
+    """Search the `named` destination, the known ones, and `more`, but leave out twins' backups."""
     if named is not None and is_backup(named):
         named = named.parent
     # List the named destination first, so that its backups keep the user's spelling of the path.
     first = [] if named is None else [named]
     folders = [*first, *known_destinations(config), *more]
-    backups = responsive_backups(folders, [named, config.server.backup_folder], context.inform)
-    return without_twins(config, backups)
+    search = responsive_backups(folders, [named, config.server.backup_folder], context.inform)
+    return Search(without_twins(config, search.backups), search.unread)
 
 
 def other_copies(config: Config, copy: Image, backups: Sequence[Backup]) -> Iterator[str]:
@@ -66,7 +64,7 @@ def absent_from(config: Config, backups: Sequence[Backup], used: Iterable[Path] 
 def where_else(context: ActionContext, config: Config, named: Path, disk: str) -> str:
     """Return a clause for an error message that says where a disk's newest copy is, or ""."""
     records = load_records(StateReader(config.server.state_dir))
-    backups = backups_everywhere(context, config, named)
+    backups = backups_everywhere(context, config, named).backups
     copies = Catalog(backups, records).copies(disk, "")
     copy = first_good([*copies.own, *copies.namesakes])
     for text in absent_warnings(absent_from(config, backups), copy):

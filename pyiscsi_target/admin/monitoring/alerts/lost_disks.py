@@ -319,10 +319,10 @@ def _find(
     if not (missing or unconfirmed or began_empty):
         return _Findings(basis)
     roots = [config.server.backup_folder]
-    if not missing and basis == last.basis and not all_backups(last.awaited, roots):
+    if not missing and basis == last.basis and not all_backups(last.awaited, roots).backups:
         return replace(last, images={})
 
-    backups = without_twins(config, all_backups(results, roots))
+    backups = without_twins(config, all_backups(results, roots).backups)
     unplugged = [
         last_backup
         for last_backup in last.backups
@@ -338,7 +338,7 @@ def _find(
     awaited = [
         directory
         for directory in without_backups(results, backups)
-        if not all_backups([directory], roots)
+        if not all_backups([directory], roots).backups
     ]
 
     available = Catalog(backups, records)

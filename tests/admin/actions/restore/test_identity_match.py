@@ -7,6 +7,7 @@ import pytest
 
 from pyiscsi_target.admin.actions.restore import identity_match
 from pyiscsi_target.admin.actions.restore.identity_match import Adoption, IdentityMatch
+from pyiscsi_target.backup.catalog import Search
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import DiskEntry, Manifest
 from pyiscsi_target.config.model import Config, DiskConfig
@@ -34,7 +35,7 @@ def match(monkeypatch):
         """Match the configured disk of `record` with the copy of the first of these times."""
         backups = [lookalike_backup(time_s) for time_s in times_s]
         monkeypatch.setattr(identity_match, "load_records", lambda state: {"a": record})
-        monkeypatch.setattr(identity_match, "all_backups", lambda destinations, roots: backups)
+        monkeypatch.setattr(identity_match, "all_backups", lambda *_: Search(backups, {}))
         disks = {"a": DiskConfig.model_construct(path=IMAGE)}
         config = Config().model_copy(update={"disks": disks})
         return IdentityMatch(config, "a", backups[0].images["a"], **options)

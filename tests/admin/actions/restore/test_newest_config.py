@@ -1,19 +1,22 @@
 """Older data never brings back older targets, LUN maps, access rules or secrets."""
 
 import asyncio
+import errno
+import shlex
 import shutil
 
 import pytest
 import tomlkit
 
 from pyiscsi_target.backup.destination import Backup
-from pyiscsi_target.backup.manifest import write_manifest
+from pyiscsi_target.backup.manifest import MANIFESTS, write_manifest
 from pyiscsi_target.client import LoginRefused, Portal, Reservations, Session
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.stored.reservations import document_name
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.server import TARGET
-from tests.support.storage.backups import run
+from tests.support.storage.backups import Lab, run
+from tests.support.storage.bad_sectors import add_bad_sectors
 from tests.support.storage.losses import Loss
 
 SAME_TIME = "--copies", "same-time"
@@ -204,3 +207,113 @@ def test_restore_into_a_directory_takes_older_access_only_from_a_named_backup(la
     assert "restore-server" in lab.output
     assert lab.restored(source=lab.backups()[1]) == lab.disks
     assert lab.restored("--disk", "a") == {"a": lab.disks["a"]}
+
+
+def break_manifests(monkeypatch, backup, number=errno.EIO):
+    add_bad_sectors(monkeypatch, *(backup / name for name in MANIFESTS), number=number)
+
+
+@pytest.mark.slow(after=3)
+@pytest.mark.parametrize("road", ["backup", "destination", "restore", "deleted disk"])
+@pytest.mark.parametrize("number", [errno.EIO, errno.EHOSTDOWN, errno.EACCES])
+def test_recovery_stops_while_a_later_backup_cannot_be_read(lab, monkeypatch, road, number):
+    require_secret(lab)
+    lab.back_up()
+    first, second = lab.backups()
+    break_manifests(monkeypatch, second, number)
+    if road == "restore":
+        assert lab.restored(status=1) is None
+    elif road == "deleted disk":
+        run("disk", "detach", "a", "--config", lab.config)
+        run("backups", "restore", lab.config, first, "a", "--alone", status=1)
+    else:
+        lab.lose("a", "b")
+        assert str(second) in lab.recover(folder=first if road == "backup" else None, status=1)
+    assert "a" not in load_config(lab.config).disks or road == "restore"
+
+
+def test_earlier_backup_that_cannot_be_read_stops_no_recovery(lab, monkeypatch):
+    lab.back_up("--full")
+    break_manifests(monkeypatch, lab.backups()[0], errno.EHOSTDOWN)
+    lab.lose("a", "b")
+    lab.recover(folder=lab.backups()[1])
+    assert lab.data() == lab.disks
+
+
+def with_secret(lab, name):
+    (lab.directory / "own").touch(0o600)
+    (lab.directory / "own").write_text(SECRET)
+    return {"name": name, "chap": {"user": "node", "secret_file": "own"}}
+
+
+def restored_targets(lab):
+    return [target.enabled for target in load_config(lab.into / "config.toml").targets.values()]
+
+
+@pytest.mark.slow(after=4)
+@pytest.mark.parametrize("later", ["CHAP", "no CHAP", "unread", "renamed", "own secret", "copy"])
+def test_restored_target_is_disabled_if_it_may_have_had_chap_since(lab, monkeypatch, later):
+    if later == "own secret":
+        change_target(lab, initiators=[with_secret(lab, NODE)])
+    elif later != "no CHAP":
+        require_secret(lab)
+    if later == "renamed":
+        lab.config.write_text(lab.config.read_text().replace(TARGET, f"{TARGET}-new"))
+    lab.back_up()
+    if later == "unread":
+        break_manifests(monkeypatch, lab.backups()[1])
+    options = ["--as-copy"] if later == "copy" else []
+    assert lab.restored(*options, source=lab.backups()[0]) == lab.disks
+    assert restored_targets(lab) == [later == "no CHAP"]
+    if later != "no CHAP":
+        (line,) = [line for line in lab.output.splitlines() if "left disabled" in line]
+        run(*shlex.split(line.partition(": pyiscsi-target ")[2]))
+        assert restored_targets(lab) == [True]
+
+
+@pytest.mark.parametrize("protected", [NODE, f"{NODE}0"])
+def test_restored_target_is_disabled_if_one_of_its_hosts_has_a_secret_since(lab, protected):
+    first = with_secret(lab, f"{NODE}1")
+    change_target(lab, initiators=[first, NODE])
+    lab.back_up()
+    rules = {NODE: NODE, protected: with_secret(lab, protected)}
+    change_target(lab, initiators=[first, *rules.values()])
+    lab.back_up()
+    lab.restored(source=lab.backups()[1])
+    assert restored_targets(lab) == [protected != NODE]
+
+
+def test_recovery_names_each_target_and_disk_that_it_leaves_out(lab):
+    run("target", "remove", lab.config, TARGET)
+    (image := lab.directory / "late.img").write_bytes(b"late" * 2**18)
+    lab.config.write_text(f'{lab.config.read_text()}\n[disks.late]\npath = "{image}"\n')
+    lab.back_up()
+    lab.lose("a", "b")
+    for options in (["--dry-run"], []):
+        output = lab.recover(*options, folder=lab.backups()[0])
+        assert f"Target {TARGET} is left out" in output
+        assert 'Disk "a" is on no target' in output
+        assert 'Disk "late" is left out' in output
+    assert "disks and targets" not in output
+    run(*shlex.split(output.partition("`pyiscsi-target ")[2].partition("`")[0]))
+    run("disk", "map", lab.config, "a")
+    assert target_of(lab).luns == {0: "a"}
+
+
+@pytest.mark.parametrize("is_backed_up", [True, False])
+def test_deleted_disk_returns_to_a_later_snapshot_job_or_says_how(tmp_path, is_backed_up):
+    lab = Lab(tmp_path, {name: {"path": f"{name}.vhdx"} for name in "ab"})
+    for name in "ab":
+        run("disk", "create", lab.directory / f"{name}.vhdx", "--size", "4MiB")
+    lab.back_up()
+    lab.config.write_text(lab.config.read_text() + '\n[snapshot_jobs.both]\ndisks = ["a", "b"]\n')
+    if is_backed_up:
+        lab.back_up()
+    run("disk", "detach", "a", "--config", lab.config)
+    (lab.directory / "a.vhdx").unlink()
+    output = run("backups", "restore", lab.config, lab.backups()[0], "a", "--alone")
+    _, advice, command = output.partition("To add it, run: pyiscsi-target ")
+    assert bool(advice) is not is_backed_up
+    if advice:
+        run(*shlex.split(command.splitlines()[0]))
+    assert load_config(lab.config).snapshot_jobs["both"].disks == ("b", "a")

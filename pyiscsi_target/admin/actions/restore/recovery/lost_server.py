@@ -201,14 +201,17 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
     later_names = plan.saved.names_in(plan.newest)
     sources = dict(_add_disks(new, names, later_names, state))
     current = {later: names[disk] for disk, later in later_names.items()}
-    for name in sorted(new.edit.document.get("disks", {}).keys() - current.values()):
-        text = f'Disk "{name}" is on no target, because the newest config no longer has it.'
+    settings = _add_targets(new, current)
+    if settings:
+        text = f"These settings of the old server are left out: {', '.join(sorted(settings))}"
         context.inform(logging.WARNING, text)
-    left_out = _add_targets(new, current)
-    if left_out:
-        text = f"These settings of the old server are left out: {', '.join(sorted(left_out))}"
-        context.inform(logging.WARNING, text)
-    lines = [f"Restored the disks and targets with the config of {newest.path}."]
+    added = {*new.edit.document.get("disks", {})}
+    left_out = settings + [
+        f"disks.{disk}" for disk in plan.newest.config.disks if current.get(disk) not in added
+    ]
+    left_out += _warn_of_removed(new, names, current)
+    what = "the disks and targets" if plan.newest.config.targets else "the disks, but no target,"
+    lines = [f"Restored {what} with the config of {newest.path}."]
     for name, source in sources.items():
         how = f"was restored from {source['backup']} to" if source["backup"] else "keeps its image"
         lines.append(f'Disk "{name}" {how} {source["path"]}.')
@@ -227,6 +230,29 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
         new.files.push(lambda error, *_: None if error else remember())
     facts = {"disks": [*sources], "sources": sources, "left_out": left_out}
     return Outcome(tuple(lines), result={**facts, "jobs": [*map(request_of, jobs)]})
+
+
+def _warn_of_removed(
+    new: Additions, names: Mapping[str, str], current: Mapping[str, str]
+) -> list[str]:
+    """Warn of the targets and LUNs that only the older config has. Returns the targets' keys."""
+    context, saved, newest = new.context, new.plan.saved, new.plan.newest
+    removed = [name for name in saved.config.targets if name not in newest.config.targets]
+    for name in removed:
+        command = command_line("target", "add", str(context.file), name)
+        remedy = context.wording(cli=f"run `{command}`", web="add it on the Targets page")
+        text = f"Target {name} is left out, because the newest config no longer has it."
+        then = "Then map its disks, set any CHAP secret, and allow its initiators."
+        context.inform(logging.WARNING, f"{text} To get it back, {remedy}. {then}")
+    had_target = {names[disk] for old in saved.config.targets.values() for disk in old.disks}
+    has_target = {current.get(disk) for now in newest.config.targets.values() for disk in now.disks}
+    for name in sorted((had_target - has_target) & new.edit.document.get("disks", {}).keys()):
+        remedy = context.wording(
+            cli="use `disk map`", web='select "Map to target" on the Disks page'
+        )
+        text = f'Disk "{name}" is on no target, because the newest config no longer maps it.'
+        context.inform(logging.WARNING, f"{text} To serve it again, {remedy}.")
+    return [spell(("targets", name)) for name in removed]
 
 
 def _names(new: Additions, state: SurvivingState) -> dict[str, str]:
@@ -361,5 +387,4 @@ def _add_targets(new: Additions, names: Mapping[str, str]) -> list[str]:
         )
     own = document.unwrap().get("server", {}) | {"state_dir": STATE}
     same: dict[object, object] = {("server", key): value for key, value in own.items()}
-    left_out = [spell(key) for key, value in new.left_out.items() if same.get(key) != value]
-    return left_out + [f"disks.{disk}" for disk in saved.config.disks if disk not in added]
+    return [spell(key) for key, value in new.left_out.items() if same.get(key) != value]

@@ -6,13 +6,21 @@ and raises ExpectedError.
 """
 
 import os
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from .....backup.catalog import Absent, Catalog, absent_warnings, job_destinations, newer_copy
+from .....backup.catalog import (
+    Absent,
+    Catalog,
+    Search,
+    absent_warnings,
+    job_destinations,
+    newer_copy,
+)
 from .....backup.destination import Backup, Image, is_backup
+from .....backup.restore.access import require_readable_successors
 from .....backup.restore.decision import DiskFacts, Evidence, SourceDecision, Survivor, Use, decide
 from .....backup.restore.facts import Survey
 from .....backup.restore.salvage import Inspector
@@ -157,12 +165,13 @@ class ServerFacts:
         return of_jobs
 
     @cached_property
-    def _all_backups(self) -> list[Backup]:
+    def _search(self) -> Search:
         return backups_everywhere(self._context, self.config, self._folder, self._job_destinations)
 
     def newest_saved(self) -> SavedConfig:
         """Return the old server's newest config, even if its backup is not in `folder`."""
-        later = [*successors_of(self.newest, self._all_backups)]
+        require_readable_successors(self.newest, self._search)
+        later = [*successors_of(self.newest, self._search.backups)]
         if self._context.from_web_ui:
             later = [backup for backup in later if is_permitted_backup(self.config, backup.path)]
         return newest_config([*later, self.newest], self._context.inform)
@@ -170,12 +179,12 @@ class ServerFacts:
     @cached_property
     def catalog(self) -> Catalog:
         """The copies of the old server's disks, including those in its jobs' destinations."""
-        return Catalog(self._all_backups, self.newest.records)
+        return Catalog(self._search.backups, self.newest.records)
 
     @cached_property
     def absent(self) -> Absent:
         """The old server's destinations whose backups are unavailable now."""
-        return absent_from(self.config, self._all_backups, self._job_destinations)
+        return absent_from(self.config, self._search.backups, self._job_destinations)
 
     def elsewhere(self, disk: str) -> Image | None:
         """Return the newest good copy of a disk in another destination, if there is one.
@@ -223,7 +232,19 @@ class Planner:
                 f"{plan.backup.path}: no disk is intact: {'; '.join(plan.problems)}"
             )
         plan.notes.extend(gaps)
+        plan.notes[:0] = self._later_disks()
         return plan
+
+    def _later_disks(self) -> Iterator[str]:
+        """Yield a warning for each disk that only a backup outside the given folder knows."""
+        known = self._facts.saved.names_in(self._newest).values()
+        for disk in self._newest.config.disks:
+            if disk in known:
+                continue
+            if (copy := self._newest.backup.images.get(disk)) is not None:
+                yield messages.later_disk(self._words, disk, copy)
+            else:
+                yield f'Disk "{disk}" is left out, because the backup lacks it. Add it again.'
 
     def _undecided(self, lines: Sequence[str], disks: Collection[str]) -> ExpectedError:
         error = Undecided("Cannot restore yet, because a decision is needed.", *lines)
