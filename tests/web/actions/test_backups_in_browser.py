@@ -1,6 +1,7 @@
 """The Backups view and long operations in Chromium, on a real server."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -76,7 +77,7 @@ async def test_restore_selects_the_whole_group_and_refuses_a_part_of_it(lab, bro
         await press(dialog, "Continue")
         await expect(dialog.get_by_role("alert")).to_contain_text('Restoring disk "data" too')
         await press(dialog, "Restore together")
-        title = f'Restore disks "log" and "data" from {lab.backups()[0].name}'
+        title = re.compile(r'^Restore disks "log" and "data" from the backup of [\d-]+ [\d:]+ UTC')
         await expect(dialog.get_by_role("heading")).to_have_text(title)
         await press(dialog, "Continue")
         await press(dialog, "Restore")

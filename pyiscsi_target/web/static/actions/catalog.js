@@ -1,6 +1,6 @@
 // The actions that the server offers, from GET /api/forms.
 
-import { describeDisks } from "../format.js";
+import { describeDisks, localBackupNames } from "../format.js";
 import { resource } from "../resources.js";
 
 let forms = [];
@@ -37,7 +37,7 @@ export function remedyForms(remedies = []) {
 function restoreTitle(action, { disk, folder, as_copy: isCopy } = {}) {
   if (action !== "restore-disk" || !disk || !folder) return null;
   const backup = folder.split(/[\\/]/).at(-1);
-  return `Restore ${isCopy ? "a copy of " : ""}${describeDisks([disk].flat())} from ${backup}`;
+  return localBackupNames(`Restore ${isCopy ? "a copy of " : ""}${describeDisks([disk].flat())} from ${backup}`);
 }
 
 // Refer to the buttons of the remedies instead of their commands.
