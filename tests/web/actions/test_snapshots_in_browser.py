@@ -18,7 +18,7 @@ from tests.support.frontends.browser import (
     open_page,
     press,
 )
-from tests.support.frontends.commands import succeeds
+from tests.support.frontends.commands import change, succeeds
 from tests.support.protocol.peer import Peer
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, run
@@ -120,9 +120,9 @@ async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field
     with lab.serving() as server:
         await succeeds("schedule", "add-snapshots", "auto", "a", "b", *config)
         await succeeds("schedule", "run", "auto", *config)
-        change = "disk", "change-snapshot", list_snapshots(lab.directory / "a.vhdx")[0].name
-        await succeeds(*change, "a", "--description", "first", *config)
-        await succeeds(*change, "b", "--description", "second", *config)
+        edit = "disk", "change-snapshot", list_snapshots(lab.directory / "a.vhdx")[0].name
+        await succeeds(*edit, "a", "--description", "first", *config)
+        await succeeds(*edit, "b", "--description", "second", *config)
         url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
         async with open_page(browser, url) as page:
             await go_to(page, "Disks")
@@ -139,6 +139,10 @@ async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field
             await press(page, "Back")
             await confirm(page, {})
             assert labels() == [("first", True), ("second", False)]
+
+            await change(lab.config, "disk", "detach", "a")
+            await press(row_of(page, "second"), "Delete")
+            await expect(page.get_by_role("dialog")).to_contain_text('Disk "a" also has snapshot')
 
 
 @pytest.mark.exhaustive

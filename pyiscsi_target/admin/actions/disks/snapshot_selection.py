@@ -26,12 +26,15 @@ from ....storage.images.snapshots import (
 from ....storage.schemes import image_path, is_in_ceph
 from ....storage.snapshot_names import snapshot_path
 from ....storage.text_file import IMAGE_SUFFIXES
+from ....util.deadlines import run_unless_stalled
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ....util.files import exists, if_visible, is_file, lexists, suppress_file_errors
 from ....util.long_lists import about_disks
 from ..configs import reject_drive, require_disk, require_target
 from ..context import ActionContext
 from .detached_images import DetachedImages
+
+_DETACHED_WAIT_S = 3.0
 
 
 def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> dict[str, Path]:
@@ -174,16 +177,23 @@ def snapshot_sets(name: str, config: Config, file: Path) -> list[list[str]]:
 
 
 def warn_of_detached_disks(
-    name: str, restored: Sequence[str], config: Config, context: ActionContext
+    name: str, disks: Sequence[str], config: Config, context: ActionContext, advice: str
 ) -> None:
-    """Warn of the detached disks whose snapshot was taken together with those of `restored`."""
-    files = _image_files(config, context.file)
-    set_ids = {read_label(snapshot_path(files[disk], name)).set_id for disk in restored} - {""}
-    with suppress(ExpectedError):  # a restore that has succeeded must not fail here
-        for disk, image in DetachedImages(config, context.file).by_name.items():
-            if read_label(snapshot_path(image.path, name)).set_id in set_ids:
-                text = f'Disk "{disk}" also has snapshot "{name}", but is detached and left out.'
-                context.inform(logging.WARNING, f"{text} To revert it, attach it first.")
+    """Warn of the detached disks whose snapshot was taken together with those of `disks`."""
+
+    def find() -> list[str]:
+        files = _image_files(config, context.file)
+        set_ids = {read_label(snapshot_path(files[disk], name)).set_id for disk in disks} - {""}
+        return [
+            disk
+            for disk, image in DetachedImages(config, context.file).by_name.items()
+            if read_label(snapshot_path(image.path, name)).set_id in set_ids
+        ]
+
+    with suppress(ExpectedError):  # the command does not need those disks or their drives
+        for disk in run_unless_stalled({"detached": find}, _DETACHED_WAIT_S).get("detached", ()):
+            text = f'Disk "{disk}" also has snapshot "{name}", but is detached and left out.'
+            context.inform(logging.WARNING, f"{text} {advice}")
 
 
 def disks_with_scheduled_snapshot(name: str, config: Config, file: Path) -> list[str]:

@@ -20,7 +20,7 @@ from ...handlers.snapshot_request import ChangedDisks
 from ..action import Button
 from ..context import ActionContext, Outcome, change
 from ..disks.image_files import ImageFiles
-from ..disks.snapshot_selection import images_with_snapshots
+from ..disks.snapshot_selection import images_with_snapshots, warn_of_detached_disks
 from .action import SnapshotAction
 
 
@@ -60,6 +60,9 @@ class DeleteSnapshot(SnapshotAction):
                 if file in files and has_marker(other.server.state_dir, disk):
                     message = f"its restore is incomplete; first finish that in {other.source.file}"
                     raise ExpectedError(f"{file}: {message}")
+        if not isinstance(context, ImageFiles):  # afterwards, the snapshots' set ID is unknown
+            advice = "It keeps the snapshot. To delete it there too, attach the disk."
+            warn_of_detached_disks(self.snapshot, [*images], config, context, advice)
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object

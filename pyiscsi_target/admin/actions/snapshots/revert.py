@@ -212,7 +212,8 @@ class RevertToSnapshot(SnapshotAction):
     def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
         context.explain("To keep the current data, create a snapshot first.")
         if not (self.alone or isinstance(context, ImageFiles)):
-            warn_of_detached_disks(self.snapshot, response.disks, config, context)
+            advice = "To revert it, attach it first."
+            warn_of_detached_disks(self.snapshot, response.disks, config, context, advice)
         reports = response.reservations  # empty for image files
         if not self.with_reservations:
             self._warn_of_kept_reservations(context, reports)

@@ -10,7 +10,7 @@ from pyiscsi_target.admin.actions.snapshots.take import TakeSnapshot
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshot_metadata import Label, read_label
 from tests.support.frontends.commands import change, fails, result_of, succeeds
-from tests.support.servers.live import MIB, config_of
+from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
 
@@ -158,3 +158,17 @@ async def test_snapshot_of_a_configs_image_file_records_the_reservations(config)
     await succeeds("disk", "snapshot", "start", "data.img")
     result = await succeeds("disk", "snapshots", "data", "--json")
     assert json.loads(result.stdout)["data"][0]["has_reservations"]
+
+
+async def test_deletion_names_the_detached_disk_that_keeps_the_snapshot(config, tmp_path):
+    disks = {name: {"path": f"{name}.img"} for name in ("quorum", "data")}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        pass  # only a disk that has been served is remembered
+    await succeeds("disk", "snapshot", config, "monday", "quorum", "data")
+    await succeeds("disk", "snapshot", config, "tuesday", "quorum")
+    await change(config, "disk", "detach", "data")
+    deletion = "disk", "delete-snapshot", config
+    assert "detached" not in (await succeeds(*deletion, "tuesday", "quorum")).output
+    for options in (["--dry-run"], []):
+        result = await succeeds(*deletion, "monday", "quorum", *options)
+        assert 'Disk "data" also has snapshot "monday"' in result.output
