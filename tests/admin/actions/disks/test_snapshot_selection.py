@@ -160,13 +160,17 @@ async def test_snapshot_of_a_configs_image_file_records_the_reservations(config)
     assert json.loads(result.stdout)["data"][0]["has_reservations"]
 
 
-async def test_deletion_names_the_detached_disk_that_keeps_the_snapshot(config, tmp_path):
+async def test_restore_and_deletion_name_the_detached_disk_that_keeps_the_snapshot(
+    config, tmp_path
+):
     disks = {name: {"path": f"{name}.img"} for name in ("quorum", "data")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path):
         pass  # only a disk that has been served is remembered
     await succeeds("disk", "snapshot", config, "monday", "quorum", "data")
     await succeeds("disk", "snapshot", config, "tuesday", "quorum")
     await change(config, "disk", "detach", "data")
+    restored = await succeeds("disk", "restore", config, "monday", "quorum")
+    assert "To revert it, attach it first" in restored.output
     deletion = "disk", "delete-snapshot", config
     assert "detached" not in (await succeeds(*deletion, "tuesday", "quorum")).output
     for options in (["--dry-run"], []):
