@@ -1,6 +1,5 @@
 """How much space maintenance must leave free for the served disks; see `storage.space`."""
 
-import asyncio
 import os
 import shutil
 from collections.abc import Sequence
@@ -11,6 +10,7 @@ from pathlib import Path
 from ...storage.directories import nearest_existing
 from ...storage.file.allocation import space_used
 from ...storage.space import Reserves, least_reserve_bytes
+from ...util.deadlines import run_unless_stalled
 from ...util.files import is_file
 from ...util.threads import run_in_thread
 from ..disk import ServedDisk
@@ -66,11 +66,11 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
             by_directory.setdefault(disk.path.parent, []).append(disk)
     state_dirs = {disk.backend.records.store.directory for disk in disks.by_name.values()}
     groups = [*((directory, ()) for directory in state_dirs), *by_directory.items()]
-    tasks = [asyncio.create_task(run_in_thread(partial(measure, *group))) for group in groups]
-    if tasks:
-        _, hung_tasks = await asyncio.wait(tasks, timeout=_TIMEOUT_S)
-        for task in hung_tasks:
-            task.cancel()
+    calls = {
+        (directory, "disks" if there else "state"): partial(measure, directory, there)
+        for directory, there in groups
+    }
+    await run_in_thread(partial(run_unless_stalled, calls, _TIMEOUT_S))
     reserves = {
         device: max(least_reserve_bytes(total), min(wanted.get(device, 0), total // 4))
         for device, total in dict(totals).items()

@@ -9,6 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from pyiscsi_target.admin.control import ControlError
+from pyiscsi_target.admin.jobs import snapshot_job
 from pyiscsi_target.admin.jobs.history import next_time_s
 from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.config.advice import advise
@@ -296,3 +298,39 @@ async def test_job_keeps_its_newest_snapshots_after_the_clock_was_set(
             await change(file, "schedule", "run", "auto")
             kept = list_snapshots(tmp_path / "data.vhdx")
             assert {snapshot.taken_s for snapshot in kept} == {*taken[-keep:]}
+
+
+async def run_job_of_all_disks(directory):
+    file = directory / "config.toml"
+    config_of(directory, disks=DISKS)
+    file.write_text(file.read_text() + '\n[snapshot_jobs.auto]\ndisks = ["data", "log"]\n')
+    async with serving(load_config(file), directory):
+        return await run_snapshot_job("auto", load_config(file), file, Mock())
+
+
+async def test_job_does_not_complete_a_snapshot_that_only_some_disks_have_kept(
+    tmp_path, monkeypatch
+):
+    ask = snapshot_job.ask
+
+    def ask_and_fail(state_dir, request, *, disks, **options):
+        if len(disks) > 1 and not options.get("dry_run"):
+            ask(state_dir, request, disks=["data"], **options)
+            raise ControlError('disk "log": failed; disks that keep the snapshot: data')
+        return ask(state_dir, request, disks=disks, **options)
+
+    monkeypatch.setattr(snapshot_job, "ask", ask_and_fail)
+    (error,) = (await run_job_of_all_disks(tmp_path)).errors
+    assert "keep the snapshot: data" in error
+    assert snapshot_names(tmp_path, "log") == []
+
+
+async def test_job_does_not_wait_for_a_disk_whose_directory_hangs(tmp_path, monkeypatch):
+    def skip_log(calls, stall_s):
+        return {key: call() for key, call in calls.items() if "log.vhdx" not in str(key)}
+
+    monkeypatch.setattr(snapshot_job, "run_unless_stalled", skip_log)
+    result = await run_job_of_all_disks(tmp_path)
+    assert result.errors == [f"{tmp_path / 'log.vhdx'}: is not responding"]
+    assert snapshot_names(tmp_path, "data")
+    assert snapshot_job._is_absent(tmp_path / "log.vhdx")

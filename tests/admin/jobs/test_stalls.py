@@ -1,23 +1,29 @@
 """What keeps a slow or waiting job alive, and what a stopped one releases.
 
-`test_scheduler.py` has the time limit itself.
+`test_scheduler.py` has the time limit itself, and `tests/hung_share` has a real hang.
 """
 
 import asyncio
 import os
+import sys
 from contextlib import ExitStack
 from contextvars import copy_context
+from pathlib import Path
 from threading import Event
 from unittest.mock import Mock
 
 import pytest
 
-from pyiscsi_target.admin.actions import job_worker
+from pyiscsi_target.admin.actions import job_worker, locks
 from pyiscsi_target.admin.actions.locks import POINT_IN_TIME, backups_lock, holding_locks
 from pyiscsi_target.admin.control import client
+from pyiscsi_target.admin.jobs import destination, process
+from pyiscsi_target.admin.jobs.destination import missing_backup_folder
 from pyiscsi_target.admin.jobs.process import Run
+from pyiscsi_target.admin.last_backups.watcher import running_lock
 from pyiscsi_target.backup import output_file
-from pyiscsi_target.backup.destination import locked
+from pyiscsi_target.backup.destination import LOCK, locked
+from pyiscsi_target.backup.offline_lock import holding, is_locked
 from pyiscsi_target.backup.output_file import OutputFile, backup_space
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.operation_locks import EVERYTHING
@@ -116,3 +122,40 @@ async def test_stopped_snapshot_job_leaves_the_queue_of_requests(tmp_path, monke
             await live.until(lambda: dispatcher.locking == 1)
             await live.app._schedule.cancel("hourly", dry_run=False)
             await live.until(lambda: dispatcher.locking == 0)
+
+
+def job_of(directory):
+    paths = {"config_file": "config.toml", "state_dir": "state", "destination": str(directory)}
+    return Run(format=None, keep=None, verify=False, **paths)
+
+
+async def test_stopped_worker_may_exit_before_it_is_killed(tmp_path, monkeypatch):
+    monkeypatch.setattr(process, "_WORKER", "json.tool")  # reads until its input is closed
+    monkeypatch.setattr(process, "_EXIT_S", 100)
+    worker = process.Worker()
+    running = asyncio.create_task(worker.run(job_of(tmp_path), Mock()))
+    while worker._input is None:  # noqa: ASYNC110 - there is no event to wait for
+        await asyncio.sleep(0.001)
+    running.cancel()
+    await asyncio.wait([running])
+    assert worker._process.returncode >= 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_exiting_worker_releases_the_lock_that_other_jobs_wait_for(tmp_path, monkeypatch):
+    lock, destination_lock = running_lock(tmp_path, "backups"), tmp_path / LOCK
+    with holding(lock), holding(destination_lock):
+        links = [*Path("/proc/self/fd").iterdir()]
+        own = [link for link in links if link.resolve().parent == tmp_path.resolve()]
+        monkeypatch.setattr(locks, "entries_in", lambda directory: own)
+        monkeypatch.setattr(os, "_exit", Mock())
+        locks.exit_now(1)
+        assert not is_locked(lock)
+        assert is_locked(destination_lock)  # closing it could hang
+
+
+def test_job_does_not_look_at_the_backup_folder_of_other_jobs(tmp_path, monkeypatch):
+    config = config_of(tmp_path, server={"backup_folder": "share"})
+    assert missing_backup_folder(config, tmp_path / "share/nightly") == tmp_path / "share"
+    monkeypatch.setattr(destination, "lexists", Mock(side_effect=AssertionError))
+    assert missing_backup_folder(config, tmp_path / "local") is None
