@@ -79,14 +79,16 @@ async def test_host_without_sessions_is_retired_on_its_page(tmp_path, browser, r
         await node.close()
 
 
+@pytest.mark.timeout(300)
 async def test_stale_host_is_never_collapsed_and_its_alert_begins_with_the_restart(
     tmp_path, browser
 ):
     disks = {f"d{number}": {"path": f"{number}.vhdx", "size": "4 MiB"} for number in range(7)}
     names = [NODE.replace("node1", f"node{number}") for number in range(1, 8)]
     rules = [{"name": name, "luns": {0: disk}} for name, disk in zip(names, disks, strict=True)]
-    setup = Setup(disks, server={"web": "127.0.0.1:0"}, target={"initiators": rules})
-    with serving(setup, tmp_path) as server:
+    settings = {"web": "127.0.0.1:0", "backup_folder": str(tmp_path / "backups")}
+    with serving(Setup(disks, server=settings, target={"initiators": rules}), tmp_path) as server:
+        await succeeds("backup", tmp_path / "config.toml", tmp_path / "backups")
         await succeeds("disk", "snapshot", tmp_path / "config.toml", "monday", *disks)
         for name in reversed(names):  # each is stale on another disk, and so has its own line
             node = await Session.connect(Portal(*server.address), TARGET, Initiator(name, WINDOWS))
@@ -102,6 +104,14 @@ async def test_stale_host_is_never_collapsed_and_its_alert_begins_with_the_resta
             await confirm(page)
             await expect(dialog.get_by_text("node7 is stale")).to_be_visible()
             await close_result(page)
+
+            await go_to(page, "Backups")  # this preview has an entry for each disk
+            await press(page.get_by_role("row").filter(has_text="Complete"), "Restore")
+            for disk in disks:
+                await dialog.get_by_role("checkbox", name=disk).check()
+            await press(dialog, "Continue")
+            await expect(dialog.get_by_text("node7 will be stale")).to_be_visible()
+            await press(dialog, "Cancel")
 
             await node.reconnect()
             await node.ready(0)
