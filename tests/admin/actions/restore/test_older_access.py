@@ -1,15 +1,20 @@
 """Which parts of a later backup count when an older one is restored."""
 
+import asyncio
+
 import pytest
 import tomlkit
 
 from pyiscsi_target.admin.actions.restore.recovery.follow_up import last_recovery
-from pyiscsi_target.backup.destination import Backup
+from pyiscsi_target.backup import catalog
+from pyiscsi_target.backup.destination import REMOVING, Backup
 from pyiscsi_target.backup.restore.saved_config import SavedConfig
 from pyiscsi_target.config.load import load_config
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import run
 from tests.support.storage.losses import Loss
+from tests.support.system.failing_calls import REASON, failing
 
 NODE = "iqn.2026-11.lab.example:node1"
 CHAP = {"user": "node", "secret_file": "secret"}
@@ -83,3 +88,33 @@ def test_recovery_offers_a_job_only_until_it_has_been_resumed(lab):
     run("schedule", "add", lab.config, "nightly", lab.destination)
     assert not last_recovery(load_config(lab.config))["jobs"]
     assert not last_recovery(recovered)["jobs"]
+
+
+def test_recovery_stops_if_its_search_has_missed_the_named_backup(lab, monkeypatch):
+    def search(*arguments):
+        with failing(old / REMOVING):
+            return all_backups(*arguments)
+
+    edit(lab, lambda config: config["targets"][TARGET].update(initiators=[NODE]))
+    lab.back_up("--disk", "a")
+    lab.lose("a", "b")
+    old, all_backups = lab.backups()[0], catalog.all_backups
+    monkeypatch.setattr(catalog, "all_backups", search)
+    assert REASON in lab.recover(folder=old, status=1)
+
+
+async def test_web_ui_takes_no_newer_config_from_a_backup_that_it_may_not_use(lab, tmp_path):
+    def prepare():
+        edit(lab, lambda config: config["disks"]["a"].update(write_cache=False))
+        lab.back_up("--disk", "a")
+        later = lab.backups()[1]
+        later.symlink_to(later.rename(tmp_path / later.name))
+        lab.lose("a", "b")
+
+    await asyncio.to_thread(prepare)
+    (directory := tmp_path / "new").mkdir()
+    server = {"backup_folder": str(lab.destination)}
+    async with serving_web_api(directory, server=server, disks={}, targets={}) as page:
+        request = {"folder": str(lab.backups()[0])}
+        await page.do(await page.preview("restore-server", **request))
+        assert load_config(page.config).disks["a"].write_cache
