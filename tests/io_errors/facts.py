@@ -37,7 +37,7 @@ UNFINISHED = "unfinished"
 """A disk that stays offline until it is restored again, or a snapshot that is partly deleted."""
 
 _IMAGE_SUFFIXES = (".img", ".vhd", ".vhdx")
-_CONFIGS = ("system/config.toml", "extra/copy/config.toml")
+CONFIGS = ("system/config.toml", "extra/copy/config.toml")
 
 
 class Data(NamedTuple):
@@ -88,7 +88,7 @@ class Observer:
                 is_hidden = any(part.startswith(".") for part in relative.parts)
                 if path.suffix in _IMAGE_SUFFIXES and not (is_hidden or path.is_symlink()):
                     facts |= await self._image(path)
-        for config in _CONFIGS:
+        for config in CONFIGS:
             if (self._lab.root / config).exists():
                 facts |= self._server(self._lab.root / config)
         return facts

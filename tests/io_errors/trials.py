@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
 
+from tests.io_errors.access import require_no_intruder
 from tests.io_errors.facts import Facts, Observer, differences, require_harmless
 from tests.io_errors.faults import Call, Fault
 from tests.io_errors.lab import Lab, Saved
@@ -58,6 +59,7 @@ class Trials:
             self.calls = self._lab.calls()
             self._after = await self._facts()
             self._served = await self._observer.served()
+            await self._check_access()
             self._lab.require_no_crash()
             details = f"{self.name}\n{self._lab.transcript()}"
         finally:
@@ -150,7 +152,9 @@ class Trials:
         lab, scenario = self._lab, self.scenario
         await self._begin()
         has_succeeded = await self._operate()
+        operation = lab.log[-1]
         facts = await self._facts()
+        await self._check_access()
         if has_succeeded:
             require(scenario.changes is not REFUSED, "a guard refuses")
             wrong = differences(self._after, facts)
@@ -164,10 +168,15 @@ class Trials:
         if scenario.has_server:
             await lab.wait_for_reopening()
         if not (has_succeeded or scenario.changes is REFUSED or is_untouched):
-            await self._finish(facts)
+            await self._finish(operation, facts)
+            await self._check_access()
         if scenario.has_server:
             await self._require_served_disks()
         lab.require_no_crash()
+
+    async def _check_access(self) -> None:
+        if self.scenario.is_restricted:
+            await require_no_intruder(self._lab)
 
     def _has_only_hit_neighbor(self) -> bool:
         fault = self._lab.fault
@@ -175,7 +184,7 @@ class Trials:
             return False
         return fault.call.path in _NEIGHBORS
 
-    async def _finish(self, facts: Facts) -> None:
+    async def _finish(self, first: Process, facts: Facts) -> None:
         """Do what an operator would after the drive is back: repeat, and paste the remedies."""
         lab = self._lab
         if self.scenario.command == SERVE:
@@ -183,11 +192,10 @@ class Trials:
             await lab.start_server()
             facts = await self._facts()
         elif not self._missing(facts):
-            for words in _remedies(lab.log[-1]):
+            for words in _remedies(first):
                 if words[0] == "reload" and lab.server is not None:  # only the file has changed
                     await lab.run_words([*words, "--force"])
         else:
-            first = lab.log[-1]
             if lab.fault and lab.fault.extent != "once":
                 for command in self.scenario.by_hand:
                     await (do(lab, command) if isinstance(command, Shell) else lab.run(command))
