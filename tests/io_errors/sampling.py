@@ -9,6 +9,8 @@ from zlib import crc32
 from tests.io_errors.faults import ERRNOS, EXTENTS, OUTAGES, Call, Fault
 from tests.io_errors.trials import Trials
 
+_DRIVE_EXTENTS = (*["drive"] * len(OUTAGES), *OUTAGES)  # as many dead drives as outages
+
 
 def _grouped(calls: Iterable[Call], key: Callable[[Call], Hashable]) -> dict[Hashable, list[Call]]:
     groups = defaultdict(list)
@@ -39,8 +41,7 @@ def focused_faults(trials: Trials) -> Iterator[Fault]:
     for group in _grouped(calls, lambda call: (call.stack, call.path)).values():
         yield Fault(group[-1], "once", errno.EHOSTDOWN)
     for site, group in _grouped(calls, lambda call: call.site).items():
-        yield Fault(group[0], "drive", errno.EIO)
-        yield Fault(group[0], _fixed_choice(site, OUTAGES), errno.EIO)
+        yield Fault(group[0], _fixed_choice(site, _DRIVE_EXTENTS), errno.EIO)
         yield Fault(group[-1], "file", errno.EHOSTDOWN)
 
 
