@@ -9,6 +9,7 @@ import shutil
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TypedDict
 
@@ -19,6 +20,7 @@ from ..config.model import Config
 from ..config.pipe import base_dir_of
 from ..storage.base import StorageError
 from ..storage.schemes import image_path
+from ..util.deadlines import SPIN_UP_S, run_unless_stalled
 
 _Use = tuple[Path, dict[str, int]]  # a directory, and the bytes of each kind in it
 
@@ -84,13 +86,20 @@ def _images(config: Config, file: Path) -> Iterator[_Use]:
 
 
 def _backups(config: Config) -> Iterator[_Use]:
-    for folder in known_destinations(config):
-        with suppress(StorageError):
-            families, total = set(), 0
-            for backup in reversed(backups_in(folder)):
-                for image in backup.images.values():
-                    family = (image.disk, image.entry.family or image.backup.path)
-                    with suppress(OSError):
-                        total += image.used_bytes(has_base=family in families)
-                        families.add(family)
+    calls = {folder: partial(_backup_bytes, folder) for folder in known_destinations(config)}
+    for folder, total in run_unless_stalled(calls, SPIN_UP_S).items():
+        if total is not None:
             yield folder, {"backups": total}
+
+
+def _backup_bytes(folder: Path) -> int | None:
+    with suppress(StorageError):
+        families, total = set(), 0
+        for backup in reversed(backups_in(folder)):
+            for image in backup.images.values():
+                family = (image.disk, image.entry.family or image.backup.path)
+                with suppress(OSError):
+                    total += image.used_bytes(has_base=family in families)
+                    families.add(family)
+        return total
+    return None

@@ -5,7 +5,11 @@ import json
 import pytest
 
 from pyiscsi_target.admin.actions.disk_inventory import read_inventory
-from pyiscsi_target.admin.actions.disks.web_images import list_directories
+from pyiscsi_target.admin.actions.disks.web_images import (
+    free_images,
+    list_directories,
+    usable_directory,
+)
 from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.app import ownership
 from pyiscsi_target.config.load import load_config
@@ -16,6 +20,7 @@ from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.util.deadlines import SPIN_UP_S
+from pyiscsi_target.web.drives import list_drives
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.system.hung_share import hung_share
@@ -172,6 +177,20 @@ def test_inventory_of_the_web_ui_names_what_hangs(lab):
     assert (data["problem"], data["size_bytes"]) == (None, MIB)
     assert hung["free_bytes"] is None
     assert healthy["free_bytes"]
+
+
+def test_forms_and_drives_of_the_web_ui_leave_out_what_hangs(lab):
+    spare = new_image(lab.data.with_stem("spare"))
+    folders = {"disk_folders": [str(lab.nas), str(spare.parent)]}
+    lab.configure(folders, far={"path": str(lab.golden)})
+    with lab.file.open("a") as file:
+        file.write(f'\n[backup_jobs.nightly]\ndestination = "{lab.nas / "backups"}"\n')
+    config = load_config(lab.file)
+    with hung_share(lab.nas):
+        assert usable_directory(config, lab.file, "disks") == spare.parent
+        assert free_images(config, lab.file) == ["disks/spare.vhdx"]
+        (drive,) = list_drives(config, lab.file)
+    assert drive["disk_bytes"]
 
 
 @pytest.mark.parametrize("command", ["create", "delete-image", "resize", "backups delete"])

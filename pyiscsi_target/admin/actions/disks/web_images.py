@@ -5,10 +5,10 @@ This prevents the admin token from being used to expose other files on the serve
 
 import os
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import TypedDict
 
@@ -20,7 +20,7 @@ from ....storage.images.snapshot_metadata import snapshots_among
 from ....storage.schemes import image_path, split
 from ....storage.snapshot_names import parse_snapshot_path
 from ....storage.text_file import IMAGE_SUFFIXES
-from ....util.deadlines import SPIN_UP_S, run_unless_stalled
+from ....util.deadlines import SPIN_UP_S, resolve_unless_stalled, run_unless_stalled
 from ....util.errors import RequiresShell
 from ....util.files import exists, is_dir, is_file
 from ...control import ControlError
@@ -63,8 +63,8 @@ def usable_directory(config: Config, file: Path, directory: str) -> Path:
         (file.parent / directory).resolve(),
         directories_for_new_images(config, file),
     )
-    for permitted_directory in permitted:
-        if permitted_directory.resolve() == wanted:
+    for permitted_directory, resolved in resolve_unless_stalled(permitted).items():
+        if resolved == wanted:
             return permitted_directory
     raise RequiresShell(
         f"{directory}: the web UI can only create images in {', '.join(map(str, permitted))}; to"
@@ -133,13 +133,18 @@ def _directories(config: Config, file: Path) -> list[Path]:
     If the config has no image files yet, they include the config's own directory.
     """
     images = [image_path(disk.path, file.parent) for disk in config.disks.values()]
-    files = [image.resolve() for image in images if image is not None]
+    files = _resolved([image for image in images if image is not None])
     in_use = [image.parent for image in files if not image.is_relative_to("/dev")]
     for_new = directories_for_new_images(config, file)
     if is_dir(file.parent / DEFAULT_DIRECTORY):
         for_new.append(file.parent / DEFAULT_DIRECTORY)
     directories = (in_use or [file.parent]) + for_new
-    return [*dict.fromkeys(directory.resolve() for directory in directories)]
+    return [*dict.fromkeys(_resolved(directories))]
+
+
+def _resolved(paths: Sequence[Path]) -> list[Path]:
+    resolved = resolve_unless_stalled(paths)
+    return [resolved.get(path, path) for path in paths]  # one that hangs stays as it is
 
 
 def free_images(config: Config, file: Path) -> list[str]:
@@ -153,7 +158,8 @@ def _unused_images(config: Config, file: Path) -> Iterator[Path]:
     discs = (image_path(disk.path, file.parent) for disk in config.disks.values() if disk.cdrom)
     # An ISO file does not count as used, because several drives can share it.
     used = disk_files(file) - {os.path.realpath(disc) for disc in discs if disc}
-    for directory in _directories(config, file):
+
+    def unused_in(directory: Path) -> Iterator[Path]:
         with suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:
                 path = Path(entry.path)
@@ -165,6 +171,12 @@ def _unused_images(config: Config, file: Path) -> Iterator[Path]:
                     and entry.is_file()
                 ):
                     yield path
+
+    def first_in(directory: Path) -> list[Path]:
+        return [*islice(unused_in(directory), SHOWN_MAX)]
+
+    calls = {(path, "unused"): partial(first_in, path) for path in _directories(config, file)}
+    return chain.from_iterable(run_unless_stalled(calls, SPIN_UP_S).values())
 
 
 def _may_be_snapshot(path: Path) -> bool:
