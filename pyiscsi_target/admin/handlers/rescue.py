@@ -176,10 +176,11 @@ class _Request:
             raise ControlError(f"{left[0]}; see `status`")
 
     async def _run_step(self, rescue: Rescue, step: Step) -> None:
-        own_device, _ = step.lost.id
-        self._unsaved_bytes.pop(step.lost.id, None)
-        for (device, _), size_bytes in self._unsaved_bytes.items():
-            if device == own_device:
+        own = step.lost.id
+        self._unsaved_bytes.pop(own, None)
+        for other, size_bytes in self._unsaved_bytes.items():
+            # A file without an ID may be on any device.
+            if isinstance(other, Path) or isinstance(own, Path) or other[0] == own[0]:
                 step.later_bytes += size_bytes
         await rescue.run(step)
         log_event(_log, logging.INFO, "file_rescued", disk=rescue.disk.name, path=step.lost.path)

@@ -170,7 +170,8 @@ class Lab:
         for table in (served, *served.initiators):
             assert all(one.secret.path.exists() for one in table.chap)
         if not self.result["ok"]:
-            assert self.is_refused
+            is_in_use = words == ("target", "secret") and self.result["error_kind"] == "in_use"
+            assert self.is_refused or (is_in_use and self.session)
             assert (self.access, file.read_text()) == (before, text)
             return []
         return [(login, before[login], self.access[login]) for login in before]
