@@ -11,6 +11,7 @@ from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import DiskEntry, Manifest
 from pyiscsi_target.disks.identity.document import IdentityRecord, ImageRecord
 from pyiscsi_target.util.times import utc_datetime
+from tests.support.system.failing_calls import failing
 
 IMAGE = "/data/a.img"
 FILE = ImageRecord(path=IMAGE, file="1")
@@ -100,6 +101,15 @@ def test_backup_of_an_earlier_disk_is_advised_only_if_its_image_is_lost(tmp_path
     warnings = " ".join(catalog.replaced_disks(backups[0].images["a"], current))
     assert ("blank disk" in warnings) == has_image
     assert ("restore from" in warnings) != has_image
+
+
+def test_backup_of_an_earlier_disk_is_not_advised_while_its_image_is_unreachable():
+    backups = [backup(-1, "blank", began=-2), backup(-6, "real")]
+    current = {"a": IdentityRecord(seed="real", image=FILE)}
+    catalog = Catalog(backups, backups[0].records)
+    with failing(Path(IMAGE)):
+        (warning,) = catalog.replaced_disks(backups[0].images["a"], current)
+    assert "blank disk" in warning
 
 
 @pytest.mark.parametrize(

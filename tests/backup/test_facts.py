@@ -1,6 +1,7 @@
 """Which surviving files count as the image of a lost disk, and on what evidence."""
 
 import os
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from pyiscsi_target.backup.restore.survivors import FormerImage, SurvivingState
 from pyiscsi_target.disks.identity.detached import announce_new_image
 from pyiscsi_target.disks.identity.document import IdentityRecord, ImageRecord, save_records
 from pyiscsi_target.state.store import StateStore
-from pyiscsi_target.storage.base import ImageKind
+from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.file_mark import creation_time_s, file_mark
 from pyiscsi_target.storage.formats import ImageFormat, format_of
@@ -24,6 +25,7 @@ from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.util.spare_space import SPARE_FILE
 from tests.support.servers.live import config_of
 from tests.support.system.capabilities import CREATION_TIMES, needs
+from tests.support.system.failing_calls import failing
 
 SIZE = 1 << 20
 SEED, OTHER_SEED = "11" * 16, "22" * 16
@@ -274,3 +276,12 @@ def test_image_whose_restore_was_interrupted_is_in_doubt(site):
     survey = site.survey(lost(file=image))
     examined = survey.examined("data", survey.specified("data", image), None)
     assert examined.doubt is Doubt.PARTLY_RESTORED
+
+
+def test_image_that_is_too_small_is_not_offered_because_a_lookup_of_it_has_failed(site):
+    image = site.add("small.img", SIZE // 2)
+    for after in range(20):  # more lookups than a survey makes
+        with failing(image, "stat", after=after, times=1), suppress(OSError, StorageError):
+            assert site.found(lost()) == {}
+    with failing(image, "stat", after=20):
+        assert site.found(lost()) == {}

@@ -76,6 +76,17 @@ async def test_validation_is_one_event_and_is_never_attributed_to_the_nodes(tmp_
         assert {one.msg for one in filter(is_not_validation, records)} == {"validation"}
 
 
+async def test_host_is_retired_although_a_validator_is_using_its_name(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        node = await log_in(live, isid_of(2, 1), is_announced=False)
+        node.drop()
+        await live.until(lambda: not live.app.connections.open)
+        validator = await log_in(live, isid_of(1, 1), is_announced=True)
+        result = await succeeds("reservations", tmp_path / "config.toml", "--clear-lost", INITIATOR)
+        assert "was retired" in result.output
+        validator.drop()
+
+
 @pytest.mark.slow
 async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -1,10 +1,12 @@
 """A command is refused if it cannot reach a file that it needs, but ignores other dead drives."""
 
 import errno
+from math import inf
 
 import pytest
 
 from pyiscsi_target.admin.actions.disks.snapshot_selection import disks_with_snapshot
+from pyiscsi_target.backup.manifest import DISKS
 from pyiscsi_target.backup.restore.decision import Evidence, Survivor
 from pyiscsi_target.backup.restore.survivors import SurvivingState
 from pyiscsi_target.cli.serve.create_missing import create_missing_images
@@ -96,12 +98,22 @@ def test_recovery_ignores_the_unreachable_image_of_another_disk(lab):
     assert lab.data() == lab.backed_up
 
 
-def test_restore_of_one_backup_fails_if_its_destination_cannot_be_listed(lab):
+@pytest.mark.parametrize("times", [1, inf])
+def test_restore_of_one_backup_fails_if_its_destination_cannot_be_listed(lab, times):
     lab.change("a", "b")
     (backup,) = lab.backups()
-    with failing(lab.destination, "scandir", name=lab.destination.name):
+    with failing(lab.destination, "scandir", name=lab.destination.name, times=times):
         assert REASON in run("backups", "restore", lab.config, backup, "a", "b", status=1)
     assert lab.data() == lab.disks
+
+
+def test_copies_do_not_come_from_an_older_backup_because_an_image_is_unreachable(lab):
+    lab.change("a", "b")
+    lab.back_up("--full")
+    restore = "backups", "restore", lab.config, lab.destination, "a", "b", "--as-copy"
+    with failing(lab.backups()[1] / DISKS, "open"):
+        assert REASON in run(*restore, status=1)
+    assert lab.paths().keys() == {"a", "b"}
 
 
 def test_stop_fails_if_it_cannot_tell_whether_an_image_is_open(lab):

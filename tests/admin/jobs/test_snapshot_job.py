@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import time
+from contextlib import ExitStack
 from datetime import datetime
 from unittest.mock import Mock
 
@@ -27,6 +28,7 @@ from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import change, fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.failing_calls import failing
 from tests.support.system.small_file_system import small_file_system
 
 DISKS = {name: {"path": f"{name}.vhdx", "size": 4 * MIB} for name in ("data", "log")}
@@ -334,3 +336,24 @@ async def test_job_does_not_wait_for_a_disk_whose_directory_hangs(tmp_path, monk
     assert result.errors == [f"{tmp_path / 'log.vhdx'}: is not responding"]
     assert snapshot_names(tmp_path, "data")
     assert snapshot_job._is_absent(tmp_path / "log.vhdx")
+
+
+async def test_one_failed_lookup_of_an_image_spares_no_expired_snapshot(tmp_path, monkeypatch):
+    file, image, take = tmp_path / "config.toml", tmp_path / "data.vhdx", snapshot_job._take
+    config_of(tmp_path, disks={"data": DISKS["data"]})
+    file.write_text(file.read_text() + '\n[snapshot_jobs.auto]\ndisks = ["data"]\nkeep = 1\n')
+    create_image(image, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 4 * MIB))
+    old = snapshots.take_snapshot(image, "auto-20200101-0300", label=Label(job="auto"))
+
+    def take_and_fail_the_next_lookup(*arguments):
+        is_taken = take(*arguments)
+        faults.enter_context(failing(image, "stat", times=1))
+        return is_taken
+
+    monkeypatch.setattr(snapshot_job, "_take", take_and_fail_the_next_lookup)
+    async with serving(load_config(file), tmp_path):
+        with ExitStack() as faults:
+            result = await run_snapshot_job("auto", load_config(file), file, Mock())
+    assert not result.errors
+    (kept,) = snapshot_names(tmp_path, "data")
+    assert kept != old.name

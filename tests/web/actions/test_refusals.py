@@ -11,7 +11,9 @@ import pytest
 from fastapi import Request
 
 from pyiscsi_target.admin.actions import job_worker
+from pyiscsi_target.admin.actions.disks import resize
 from pyiscsi_target.admin.actions.snapshots import action as snapshot_action
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.control.dispatcher import Dispatcher
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from pyiscsi_target.util.errors import ErrorKind, ExpectedError, UsageError
@@ -57,6 +59,19 @@ async def test_smaller_size_gets_the_same_refusal_if_data_lies_beyond_it(tmp_pat
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         assert "can only expand" in await page.refused("grow", disk="data", size="1 MiB")
         assert "can only expand" in await page.refused("grow", disk="data", size="8 MiB")
+
+
+async def test_size_is_refused_if_another_resize_has_just_exceeded_it(tmp_path, monkeypatch):
+    listed_sizes = resize._listed_sizes
+
+    def list_and_expand(file, config, disks):
+        sizes = listed_sizes(file, config, disks)
+        ask(config.server.state_dir, "resize", disk="data", size_bytes=16 * MIB)
+        return sizes
+
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        monkeypatch.setattr(resize, "_listed_sizes", list_and_expand)
+        assert "is already 16" in await page.refused("grow", disk="data", size="12 MiB")
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import shlex
 import signal
 
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 from pyiscsi_target.admin.handlers.live_deletion import LiveDeletion
 from pyiscsi_target.cli import main
 from pyiscsi_target.disks.disk import ServedDisk
+from pyiscsi_target.storage.file.locks import open_locked
 from pyiscsi_target.storage.images import snapshots
 from tests.support.servers.live import config_of
 
@@ -90,3 +92,12 @@ def test_printed_command_for_image_files_needs_no_config(images, monkeypatch):
 def test_snapshot_that_all_disks_have_is_not_offered_for_deletion(images):
     run("disk snapshot start a --config config.toml")
     assert "exists only for" not in run("disk snapshot start a --config config.toml", status=1)
+
+
+@pytest.mark.parametrize("command", ["snapshot", "delete-snapshot"])
+def test_incomplete_snapshot_is_offered_for_deletion_only_if_it_is_the_obstacle(images, command):
+    run("disk snapshot start a --config config.toml")
+    words = f"disk {command} start a b --config config.toml"
+    with open(open_locked(images[0], os.O_RDWR, shared=False)):
+        assert "exists only for" not in run(words, status=1)
+    assert 'exists only for disk "a"' in run(words, status=1)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from pyiscsi_target.admin.actions.disks import mappings
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import (
     ClientError,
@@ -261,7 +262,6 @@ async def test_reserved_volatile_disk_is_removed_only_on_request(tmp_path, setti
         await change(file, "disk", "detach", "b", "--ignore-reservations")
 
 
-@pytest.mark.slow
 async def test_pending_edit_does_not_hide_that_a_reserved_disk_is_volatile(tmp_path):
     file = tmp_path / "config.toml"
     disks = DISKS | {"b": DISKS["b"] | {"path": "ram:"}}
@@ -269,6 +269,20 @@ async def test_pending_edit_does_not_hide_that_a_reserved_disk_is_volatile(tmp_p
         await reserve_and_leave(live)
         file.write_text(file.read_text().replace("ram:", "b.img"))
         assert await error_kind(file, "disk", "detach", "b") == "in_use"
+
+
+async def test_reservation_is_not_ignored_if_a_reload_has_just_removed_its_disk(
+    tmp_path, monkeypatch
+):
+    """Without the disk's settings, it is unknown whether the disk is volatile."""
+
+    def without_b(file, state_dir, config):
+        return config.model_copy(update={"disks": {"a": config.disks["a"]}})
+
+    monkeypatch.setattr(mappings, "running_config", without_b)
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        await reserve_and_leave(live)
+        assert await error_kind(tmp_path / "config.toml", "disk", "unmap", "b") == "in_use"
 
 
 async def test_map_reports_the_other_targets_of_the_disk_and_their_users(tmp_path):

@@ -4,15 +4,19 @@ import asyncio
 import errno
 import shlex
 import shutil
+from contextlib import closing
 
 import pytest
 import tomlkit
 
+from pyiscsi_target.backup import destination
 from pyiscsi_target.backup.destination import Backup
-from pyiscsi_target.backup.manifest import MANIFESTS, write_manifest
+from pyiscsi_target.backup.manifest import CONFIG, MANIFESTS, write_manifest
 from pyiscsi_target.client import LoginRefused, Portal, Reservations, Session
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.stored.reservations import document_name
+from pyiscsi_target.disks.stored.reservations import document_name, encode_record
+from pyiscsi_target.scsi.reservations import State
+from pyiscsi_target.state.store import StateStore
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, run
@@ -180,6 +184,45 @@ def test_key_that_was_removed_since_does_not_return_with_one_point_in_time(lab):
     lab.lose("a", "b")
     lab.recover(*SAME_TIME)
     assert lab.keys("b") == [2]
+
+
+def store_key(lab, disk, key):
+    """Make `key` the only one that is registered at a disk of the stopped server."""
+    nexus = f"{NODE},i,0x000000000001", 1
+    record = encode_record(State(registrations={nexus: key}, aptpl=True))
+    with closing(StateStore(lab.state_dir)) as state:
+        state.save(document_name(disk), {"disk": disk, "boot_id": "", **record})
+
+
+@pytest.mark.parametrize("has_later_config", [False, True])
+def test_key_returns_only_from_a_config_that_is_not_older_than_the_copy(
+    lab, tmp_path, has_later_config
+):
+    run("schedule", "add", lab.config, "other", tmp_path / "other")
+    for key in (1, 2):
+        store_key(lab, "b", key)
+        lab.back_up("--disk", "b")
+    copy = Backup.load(lab.backups()[-1])
+    rewrite(copy, files=copy.manifest.files | {CONFIG: "junk"})
+    if has_later_config:
+        run("backup", lab.config, tmp_path / "other", "--disk", "a")
+        # Backups within one second get names that are ahead of the clock, so catch up with them.
+        (later,) = (tmp_path / "other").glob("2*")
+        later.rename(later.with_name(copy.path.name))
+    lab.lose("a", "b")
+    lab.recover("--copies", "newest", "--use", "a=backup")
+    assert lab.keys("b") == ([2] if has_later_config else [])
+
+
+def test_deleted_disk_without_an_identity_is_not_taken_for_another_such_disk(lab, monkeypatch):
+    monkeypatch.setattr(destination, "seeds_in", lambda records: {"b": lab.seeds["b"]})
+    run("disk", "detach", "a", "--config", lab.config)
+    lab.images["a"].unlink()
+    (image := lab.directory / "new.img").write_bytes(b"late" * 2**18)
+    run("disk", "attach", image, "--config", lab.config)
+    lab.back_up()
+    run("backups", "restore", lab.config, lab.backups()[0], "a", "--alone")
+    assert lab.data()["a"] == lab.backed_up["a"]
 
 
 def test_deleted_disk_returns_to_the_luns_that_it_had_last(lab):
