@@ -21,7 +21,7 @@ from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.util.deadlines import SPIN_UP_S
 from pyiscsi_target.web.drives import list_drives
-from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.commands import command, fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.system.hung_share import hung_share
 
@@ -102,6 +102,19 @@ async def test_snapshot_is_deleted_after_one_wait_with_one_notice(lab):
     assert notice.startswith(SKIPPED)
     assert SPIN_UP_S <= share.waited_s < ONE_WAIT_S
     assert not lab.snapshot.exists()
+
+
+@pytest.mark.parametrize("words", ["snapshots", "restore one", "delete-snapshot one"])
+async def test_command_without_disks_names_the_healthy_ones_beside_one_that_hangs(lab, words):
+    disks = {"far": {"path": str(new_image(lab.nas / "far.vhdx"))}, "data": {"path": str(lab.data)}}
+    config_of(lab.directory, disks=disks, targets={})
+    await lab.succeeds("disk", "snapshot", "one", "data")
+    with hung_share(lab.nas):
+        result = await command("disk", *words.split(), "--config", lab.file)
+    assert result.exit_code
+    assert "one" in result.output
+    assert "data" in result.output
+    assert lab.snapshot.exists()
 
 
 def test_wait_for_another_config_overlaps_that_for_a_golden_image(lab):

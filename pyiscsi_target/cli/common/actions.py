@@ -30,8 +30,8 @@ from ...admin.actions.disks.image_files import ImageFiles
 from ...admin.actions.disks.snapshot_selection import (
     disks_of_targets,
     disks_to_snapshot,
-    images_supporting_snapshots,
     snapshot_sets,
+    unavailable_disks,
 )
 from ...admin.actions.inventory import current_status, list_targets
 from ...admin.actions.result_lines import Advice, Waiting
@@ -45,7 +45,6 @@ from ...config.load import ConfigError, load_config
 from ...config.values import MAX_SECRET_FILE_BYTES
 from ...util import shell
 from ...util.errors import ExpectedError
-from ...util.files import exists, if_visible
 from ...util.long_lists import merged
 from ...util.user_text import TextFileError, decode_text, nonblank_lines
 from . import completion
@@ -203,10 +202,7 @@ def _select_disks(
     if len(sets) == 1 and not given.get("alone"):
         first = sets[0][0]
         group = {first, *companions(disk_groups(config), [first])}
-        images = images_supporting_snapshots(config, file).items()
-        # An unplugged drive may have the snapshot too.
-        unknown = [disk for disk, image in images if not if_visible(exists, image)]
-        if group.issuperset([*sets[0], *unknown]):
+        if group.issuperset([*sets[0], *unavailable_disks(config, file)]):
             return sets[0]
     raise click.UsageError(_ask_for_disks(action, given, context, sets))
 

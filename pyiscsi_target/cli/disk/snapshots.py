@@ -1,6 +1,7 @@
 """`pyiscsi-target disk snapshots`: list the snapshots of disks or image files."""
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import click
@@ -26,6 +27,7 @@ from ...storage.images.orphans import parents_of
 from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
 from ...storage.images.snapshots import Snapshot, list_snapshots, snapshot_sizes
 from ...storage.snapshot_names import parse_snapshot_path
+from ...util.deadlines import SPIN_UP_S, run_unless_stalled
 from ...util.errors import ExpectedError
 from ...util.files import exists, is_dir
 from ...util.printable import one_line
@@ -54,24 +56,32 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
         loaded = context.load()
         images = images_supporting_snapshots(loaded, context.file)
     neighbors = Neighbors()
+
+    def describe(disk: str) -> list[Json] | StorageError:
+        try:
+            if not (described := _describe_all(images[disk], neighbors)):
+                _require_present(disk, images[disk], loaded, base_dir_of(context.file))
+        except StorageError as error:
+            return error
+        _warn_of_unlisted_parents(disk, images[disk], described)
+        return described
+
+    calls = {(image, disk): partial(describe, disk) for disk, image in images.items()}
+    results = run_unless_stalled(calls, SPIN_UP_S)
     found: dict[str, list[Json]] = {}
     errors = []
     for disk, image in images.items():
-        try:
-            found[disk] = _describe_all(image, neighbors)
-            if not found[disk]:
-                _require_present(disk, image, loaded, base_dir_of(context.file))
-        except StorageError as error:
-            found.pop(disk, None)
-            errors.append(f'disk "{disk}": {error}')
+        result = results.get((image, disk), f"{image} or one of its parents is not responding")
+        if isinstance(result, list):
+            found[disk] = result
+        else:
+            errors.append(f'disk "{disk}": {result}')
     if as_json:
         echo_json(found)
     elif not images:
         echo("No disk supports snapshots.")
     else:
         _print(found)
-    for disk, described in found.items():
-        _warn_of_unlisted_parents(disk, images[disk], described)
     if errors:
         raise ExpectedError("; ".join(errors))
 

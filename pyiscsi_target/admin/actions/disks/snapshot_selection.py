@@ -4,15 +4,16 @@ All functions block.
 """
 
 import logging
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
 from ....config.tables.backup_jobs import SnapshotJobConfig
+from ....disks.identity.known_images import former_images, records_of
 from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import mapped_errors
 from ....storage.images import orphans
@@ -26,13 +27,12 @@ from ....storage.images.snapshots import (
 from ....storage.schemes import image_path, is_in_ceph
 from ....storage.snapshot_names import snapshot_path
 from ....storage.text_file import IMAGE_SUFFIXES
-from ....util.deadlines import run_unless_stalled
+from ....util.deadlines import SPIN_UP_S, resolve_unless_stalled, run_unless_stalled
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ....util.files import exists, if_visible, is_file, lexists, suppress_file_errors
 from ....util.long_lists import about_disks
 from ..configs import reject_drive, require_disk, require_target
 from ..context import ActionContext
-from .detached_images import DetachedImages
 
 _DETACHED_WAIT_S = 3.0
 
@@ -128,10 +128,19 @@ def _is_device(image: Path) -> bool:
 
 def images_supporting_snapshots(config: Config, file: Path) -> dict[str, Path]:
     """Return the image of each disk that can have snapshots."""
-    images = _image_files(config, file).items()
-    return {
-        disk: image for disk, image in images if not (config.disks[disk].cdrom or _is_device(image))
-    }
+    files = _image_files(config, file)
+    images = {disk: image for disk, image in files.items() if not config.disks[disk].cdrom}
+    calls = {image: partial(_is_device, image) for image in images.values()}
+    are_devices = run_unless_stalled(calls, SPIN_UP_S)
+    return {disk: image for disk, image in images.items() if not are_devices.get(image)}
+
+
+def unavailable_disks(config: Config, file: Path) -> list[str]:
+    """Return the disks whose snapshots are unknown, because their drives are unplugged or hang."""
+    images = images_supporting_snapshots(config, file)
+    calls = {image: partial(if_visible, exists, image) for image in images.values()}
+    are_present = run_unless_stalled(calls, SPIN_UP_S)
+    return [disk for disk, image in images.items() if not are_present.get(image)]
 
 
 def warn_if_job_skips(job: str, disk: str, image: Path | None, context: ActionContext) -> bool:
@@ -180,18 +189,14 @@ def warn_of_detached_disks(
     name: str, disks: Sequence[str], config: Config, context: ActionContext, advice: str
 ) -> None:
     """Warn of the detached disks whose snapshot was taken together with those of `disks`."""
-
-    def find() -> list[str]:
-        files = _image_files(config, context.file)
-        set_ids = {read_label(snapshot_path(files[disk], name)).set_id for disk in disks} - {""}
-        return [
-            disk
-            for disk, image in DetachedImages(config, context.file).by_name.items()
-            if read_label(snapshot_path(image.path, name)).set_id in set_ids
-        ]
-
     with suppress(ExpectedError):  # the command does not need those disks or their drives
-        for disk in run_unless_stalled({"detached": find}, _DETACHED_WAIT_S).get("detached", ()):
+        files = images_with_snapshots(config, context.file, disks).values()
+        set_ids = {read_label(snapshot_path(file, name)).set_id for file in files} - {""}
+        former = former_images(config, records_of(config))
+        detached = {snapshot_path(image.path, name): image.name for image in former}
+        calls = {snapshot: partial(read_label, snapshot) for snapshot in detached}
+        labels = run_unless_stalled(calls, _DETACHED_WAIT_S)
+        for disk in sorted({detached[path] for path in labels if labels[path].set_id in set_ids}):
             text = f'Disk "{disk}" also has snapshot "{name}", but is detached and left out.'
             context.inform(logging.WARNING, f"{text} {advice}")
 
@@ -204,9 +209,7 @@ def disks_with_scheduled_snapshot(name: str, config: Config, file: Path) -> list
 
 
 def _image_files(config: Config, file: Path) -> Mapping[str, Path]:
-    """Return the file or device of each disk that has one, with links resolved."""
-    files = {}
-    for name, disk in config.disks.items():
-        if (image := image_path(disk.path, base_dir_of(file))) is not None:
-            files[name] = Path(os.path.realpath(image))
-    return files
+    """Return the file or device of each disk that has one, with links resolved unless it hangs."""
+    paths = {name: image_path(disk.path, base_dir_of(file)) for name, disk in config.disks.items()}
+    resolved = resolve_unless_stalled(filter(None, paths.values()))
+    return {name: resolved.get(path, path) for name, path in paths.items() if path is not None}
