@@ -25,7 +25,6 @@ from ..storage.file_names import why_invalid
 from ..storage.formats import ImageFormat
 from ..util.durability import sync_directory
 from ..util.errors import ExpectedError, UsageError
-from ..util.failures import Failure, failure_of
 from ..util.files import (
     LONG_RETRY_S,
     entries_below,
@@ -89,7 +88,6 @@ class Backup:
     manifest: Manifest | None = None
     error: str | None = None  # also set if only one copy of the manifest is damaged
     verification: Verification = field(default_factory=Verification)
-    is_unread: bool = False  # a copy of the manifest is denied or in a bad sector, not corrupt
 
     @classmethod
     def load(cls, path: Path) -> Backup:
@@ -102,7 +100,6 @@ class Backup:
                     backup.manifest = read_manifest(path / name)
                 except ManifestError as error:
                     backup.error = backup.error or str(error)
-                    backup.is_unread |= failure_of(error) in (Failure.DAMAGED, Failure.DENIED)
                     failure = error if is_unreachable(error) else failure
         if backup.manifest is None and failure is not None:
             raise StorageError(StorageFault.MEDIUM, str(failure)) from failure

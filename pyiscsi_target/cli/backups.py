@@ -2,6 +2,7 @@
 
 import logging
 import os
+from functools import partial
 from pathlib import Path
 
 import click
@@ -10,10 +11,12 @@ from ..admin.actions.backups.backups import VerifyBackups
 from ..admin.actions.context import ActionContext
 from ..admin.control.command_line import command_line
 from ..admin.jobs.backup_report import DestinationReport, backup_report
+from ..backup.catalog import RESPONSE_S
 from ..backup.destination import local_directory
 from ..config.load import load_config
 from ..config.values import format_size
 from ..privileges.channel import has_root_parent
+from ..util.deadlines import run_unless_stalled
 from ..util.errors import ExpectedError
 from ..util.long_lists import join_abbreviated
 from ..windows.errors import is_denial
@@ -64,7 +67,10 @@ def list_backups(config: Path | None, folder: str | None, as_json: bool) -> None
 
 def _print_destination(destination: DestinationReport, *, is_named: bool) -> None:
     folder = destination["folder"]
-    error = _listing_error(folder) if destination["unavailable"] else None
+    error = None
+    if destination["unavailable"]:
+        listing = {Path(folder): partial(_listing_error, folder)}
+        error = run_unless_stalled(listing, RESPONSE_S).get(Path(folder), TimeoutError())
     if destination["format"]:
         echo(f"{folder}: {destination['format']} backups")
     elif destination["backups"] or (error and not isinstance(error, FileNotFoundError)):

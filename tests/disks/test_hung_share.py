@@ -1,5 +1,6 @@
 """A share that hangs, in each of its roles, beside the disk "data" on a healthy drive."""
 
+import asyncio
 import json
 
 import pytest
@@ -14,6 +15,7 @@ from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.app import ownership
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.dependents.lookup import Dependents
+from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import ImageFormat
@@ -179,6 +181,34 @@ async def test_disk_list_waits_once_and_names_what_hangs(lab):
     assert [name for name, text in problems.items() if "not responding" in text] == ["vm", "dvd"]
     kept = {image["name"]: image["why_kept"] for image in listing["detached"]}
     assert kept == {"near": None, "old": "its drive is not responding"}
+
+
+async def test_backups_are_listed_beside_a_destination_that_hangs(lab):
+    for folder in (lab.nas / "far", lab.directory / "near"):
+        await lab.succeeds("backup", folder)
+    with hung_share(lab.nas):
+        output = (await lab.succeeds("backups", "list")).stdout
+    assert f"{lab.nas / 'far'}: is not responding" in output
+    assert next((lab.directory / "near").glob("2*")).name in output
+
+
+async def test_alerts_name_the_drive_of_a_golden_image(lab, monkeypatch):
+    lab.configure(vm=lab.add_child_of_golden(lab.data.with_stem("vm")))
+    async with lab.serving() as live:
+        live.app._disks.by_name["vm"].hangs = True
+        (alert,) = live.app.alerts.find()
+    assert str(lab.nas) in alert.remedy
+
+    async def never_opens(disk, *arguments):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ServedDisk, "open", never_opens)
+    monkeypatch.setattr("pyiscsi_target.disks.disk.START_TIMEOUT_S", 0.01)
+    async with lab.serving() as live:
+        live.allowed_error = "disk_not_ready"
+        reasons = live.app.disks_not_ready()
+    assert str(lab.golden) in reasons["vm"]
+    assert str(lab.nas) not in reasons["data"]
 
 
 def test_inventory_of_the_web_ui_names_what_hangs(lab):

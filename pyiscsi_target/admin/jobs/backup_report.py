@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal, TypedDict
 
-from ...backup.catalog import Catalog, Order, lost_identities, unconfirmed_disks
+from ...backup.catalog import Catalog, Order, lost_identities, unconfirmed_disks, unresponsive
 from ...backup.chains import Chains
 from ...backup.checksums import ZERO, read_records
 from ...backup.destination import (
@@ -27,7 +27,7 @@ from ...config.values import format_size
 from ...disks.identity.document import load_records, seeds_of
 from ...log import iso_time
 from ...state.store import StateError, StateReader
-from ...storage.base import StorageError
+from ...storage.base import StorageError, StorageFault
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES
 from ...util.times import time_in_message
 from ..control.command_line import command_line
@@ -347,6 +347,7 @@ def backup_report(config: Config | None, folder: Path | None = None) -> BackupRe
     known = {} if config is None else known_destinations(config)
     folders = list(known) if folder is None else [folder]
     job_errors = {} if config is None else _job_errors(config)
+    hung = unresponsive(folders) if folder is None else []
     destinations = []
     for destination in folders:
         results = known.get(destination, Results())
@@ -355,7 +356,9 @@ def backup_report(config: Config | None, folder: Path | None = None) -> BackupRe
         running = config is not None and is_locked(
             running_lock(config.server.state_dir, str(destination))
         )
-        destinations.append(_destination(config, destination, results, running))
+        destinations.append(
+            _destination(config, destination, results, running, destination in hung)
+        )
     return {"destinations": destinations}
 
 
@@ -367,24 +370,27 @@ def _job_errors(config: Config) -> dict[Path, str | None]:
 
 
 def _destination(
-    config: Config | None, folder: Path, results: Results, running: bool
+    config: Config | None, folder: Path, results: Results, running: bool, is_hung: bool
 ) -> DestinationReport:
     backups, unavailable = [], None
     try:
+        if is_hung:
+            raise StorageError(StorageFault.GONE, f"{folder}: is not responding")
         backups = backups_in(folder)
     except StorageError as error:
         unavailable = str(error)
     chains = Chains()
     groups = [] if config is None else disk_groups(config)
     names = {} if config is None else _current_names(config, backups)
-    lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
+    if not (running or is_hung):
+        running = is_locked((folder.parent if is_backup(folder) else folder) / VERIFY_LOCK)
     has_manifest = any(backup.manifest for backup in backups)
     failure = INTERRUPTED if results.running and not running else results.error
     errors = filter(None, (failure, results.damage, results.mismatch))
     return {
         "folder": str(folder),
         "format": remembered_format(backups) if has_manifest else None,
-        "running": running or is_locked(lock),
+        "running": running,
         "error": "; ".join(errors) or None,
         "last_success": iso_time(results.times_s[-1]) if results.times_s else None,
         "unavailable": unavailable,

@@ -14,9 +14,9 @@ def require_readable_successors(backup: Backup, search: Search) -> None:
     """Raise ExpectedError if something unread in a backup's destination may have a newer config."""
     for why in search.unread_after(backup):
         raise ExpectedError(
-            f"Cannot restore, because a later backup may have newer access rules or CHAP secrets,"
-            f" and cannot be read: {why.removesuffix('.')}. Try again when it can be read. To do"
-            f" without it, copy {backup.path} and the earlier backups to another directory."
+            "Cannot restore, because a later backup may have newer access rules or CHAP secrets,"
+            f" and cannot be read: {why.removesuffix('.')}. Try again when it can be read. If it is"
+            f" lost, move it out of {backup.path.parent}, and check the access after the restore."
         )
 
 

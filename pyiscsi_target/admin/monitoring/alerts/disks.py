@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
@@ -311,7 +312,11 @@ def _storage_of(disk: ServedDisk) -> str:
     """Describe what the disk is stored on, in the same words for all disks that share it."""
     if disk.path is None:
         return "the backing storage"
-    return str(disk.path) if disk.device is not None else f"the storage behind {disk.path.parent}"
+    if disk.device is not None:
+        return str(disk.path)
+    parents = [Path(file.name) for file in disk.unit.store.open_files()[1:]]
+    directories = dict.fromkeys(str(path.parent) for path in (disk.path, *parents))
+    return f"the storage behind {' or '.join(directories)}"
 
 
 def _without_file_name(reason: str, disk: ServedDisk) -> str:

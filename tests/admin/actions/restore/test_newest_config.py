@@ -275,6 +275,20 @@ def test_recovery_stops_while_a_later_backup_cannot_be_read(lab, monkeypatch, ro
     assert "a" not in load_config(lab.config).disks or road == "restore"
 
 
+def test_recovery_stops_until_a_later_backup_without_manifests_is_moved(lab):
+    require_secret(lab)
+    lab.back_up()
+    first, second = lab.backups()
+    for name in MANIFESTS:
+        (second / name).unlink()
+    lab.restored(source=first)
+    assert restored_targets(lab) == [False]
+    lab.lose("a", "b")
+    assert str(second) in lab.recover(folder=first, status=1)
+    second.rename(lab.directory / "lost")
+    lab.recover(folder=first)
+
+
 def test_earlier_backup_that_cannot_be_read_stops_no_recovery(lab, monkeypatch):
     lab.back_up("--full")
     break_manifests(monkeypatch, lab.backups()[0], errno.EHOSTDOWN)
