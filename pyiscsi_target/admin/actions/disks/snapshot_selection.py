@@ -211,5 +211,7 @@ def disks_with_scheduled_snapshot(name: str, config: Config, file: Path) -> list
 def _image_files(config: Config, file: Path) -> Mapping[str, Path]:
     """Return the file or device of each disk that has one, with links resolved unless it hangs."""
     paths = {name: image_path(disk.path, base_dir_of(file)) for name, disk in config.disks.items()}
-    resolved = resolve_unless_stalled(filter(None, paths.values()))
+    images = [*filter(None, paths.values())]
+    # Include the directories, so that no later step waits for a hung one again.
+    resolved = resolve_unless_stalled([*images, *(image.parent for image in images)])
     return {name: resolved.get(path, path) for name, path in paths.items() if path is not None}
