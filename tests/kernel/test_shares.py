@@ -42,10 +42,10 @@ def guest(tmp_path_factory):
         yield running
 
 
-def run_story(guest, mount, story):
-    """Run a function of shares/stories.py, and raise its failed assertion."""
+def run_story(guest, mount, story, script="stories.py"):
+    """Run a function of a script in `shares`, and raise its failed assertion."""
     guest.run(f"{MOUNTS[mount]} /host/run/share")
-    command = shlex.join([sys.executable, str(SCRIPTS / "stories.py"), story])
+    command = shlex.join([sys.executable, str(SCRIPTS / script), story])
     try:
         guest.run(f"HOME=/run/local TMPDIR=/run/local chroot /host {command}")
     finally:
@@ -61,6 +61,14 @@ def test_second_backup_on_smb_can_be_restored(guest):
 @pytest.mark.parametrize("mount", ["smb-nolease", "nfs", "9p"])
 def test_data_survives_snapshots_backups_and_kills(guest, mount):
     run_story(guest, mount, "life")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.timeout(2 * TEST_TIMEOUT_S)
+@pytest.mark.parametrize("story", ["backup_destination", "golden_image"])
+def test_cluster_works_while_an_nfs_share_hangs(guest, story):
+    run_story(guest, "nfs", story, "hung_nfs.py")
 
 
 @pytest.mark.exhaustive
