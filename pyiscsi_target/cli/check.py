@@ -25,9 +25,12 @@ from ..disks.backends.file_checks import size_mismatch, unstable_device_paths
 from ..server.identity.clone_detection import remedy_for_copy, this_machine, why_copied
 from ..service.firewall import blocked_portals
 from ..state.store import DryRunStore, StateError
+from ..storage.base import StorageError
 from ..storage.formats import ImageFormat
+from ..storage.images.orphans import parents_of
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
+from ..util.deadlines import SPIN_UP_S, run_unless_stalled
 from ..util.files import may_exist
 from .common.backup_guard import protect_server
 from .common.config_file import config_argument
@@ -66,6 +69,8 @@ def check(config: Path, config_only: bool) -> None:
     if config_only:
         echo(f"{config}: OK: {_summary(loaded)}")
         return
+    if hung := warnings_of(loaded, config, partial(_hung_disks, base_dir=base_dir_of(config))):
+        raise HostError(config, hung)  # every further step would wait for them
     protect_server(config, loaded)
     sizes_bytes: dict[str, int] = {}
     problems = _host_problems(loaded, config, sizes_bytes)
@@ -106,6 +111,20 @@ def _host_problems(config: Config, path: Path, sizes_bytes: dict[str, int]) -> l
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
     find = partial(host_problems, base_dir=base_dir_of(path), sizes_bytes=sizes_bytes)
     return warnings_of(config, path, find)
+
+
+def _hung_disks(config: Config, base_dir: Path) -> Iterator[Message]:
+    def examine(image: Path) -> None:
+        with suppress(OSError, StorageError):  # a later step reports it
+            image.stat()
+            parents_of(image)
+
+    images = ((image_path(disk.path, base_dir), name) for name, disk in config.disks.items())
+    calls = {(image, name): partial(examine, image) for image, name in images if image is not None}
+    examined = run_unless_stalled(calls, SPIN_UP_S)
+    for image, name in calls:
+        if (image, name) not in examined:
+            yield ("disks", name), f"{image} or one of its parents is not responding"
 
 
 def _certificate(config: Config, *, is_usable: bool) -> Iterator[Message]:

@@ -183,6 +183,19 @@ async def test_disk_list_waits_once_and_names_what_hangs(lab):
     assert kept == {"near": None, "old": "its drive is not responding"}
 
 
+async def test_check_names_the_disks_that_hang(lab):
+    far = {"path": str(lab.nas / "far.img"), "size": MIB}
+    lab.configure(vm=lab.add_child_of_golden(lab.data.with_stem("vm")), far=far)
+    with hung_share(lab.nas) as share:
+        result = await command("check", lab.file)
+    assert result.exit_code == 1
+    assert [name for name in ("vm", "far", "data") if f"disks.{name}:" in result.output] == [
+        "vm",
+        "far",
+    ]
+    assert share.waited_s < ONE_WAIT_S
+
+
 async def test_backups_are_listed_beside_a_destination_that_hangs(lab):
     for folder in (lab.nas / "far", lab.directory / "near"):
         await lab.succeeds("backup", folder)
