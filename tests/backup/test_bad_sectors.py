@@ -2,6 +2,7 @@
 
 import errno
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -53,6 +54,15 @@ def test_bad_sector_in_checksums_leaves_the_older_backup_and_the_damaged_one(lab
     lab.lose("a", "b")
     lab.recover("--copies", "same-time")
     assert lab.data() == lab.backed_up
+
+
+def test_verify_fails_if_only_an_empty_mount_point_remains(lab, monkeypatch):
+    def unmount(*arguments):
+        monkeypatch.setattr(verifying, "status_of", lambda path: SimpleNamespace(st_dev=-1))
+        return []
+
+    monkeypatch.setattr(verifying, "with_relatives", unmount)
+    assert "disappeared" in run("backups", "verify", lab.destination, status=1)
 
 
 @pytest.mark.parametrize("gone", ["destination", "backup"])

@@ -15,7 +15,7 @@ import pytest
 
 import pyiscsi_target
 from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session
-from pyiscsi_target.storage.base import StorageError
+from pyiscsi_target.storage.base import FlushFailed, StorageError, StorageFault
 from pyiscsi_target.storage.file.engine import FileIo, rewrite
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.commands import command, succeeds
@@ -112,6 +112,56 @@ async def test_only_cached_data_is_written_again(tmp_path, monkeypatch):
     assert written
     assert all(at >= 2 * MIB for at, _ in written)
     assert b"".join(data for _, data in written).strip(b"\0") == LOST
+
+
+@pytest.mark.parametrize("why", ["share", "truncated"])
+async def test_file_that_others_may_have_changed_is_not_written_again(tmp_path, monkeypatch, why):
+    image = sparse_image(tmp_path / "data.img", 4 * MIB)
+    disk = open_image(image, read_only=False)
+    await disk.write(0, [LOST])
+    if why == "share":
+        monkeypatch.setattr(rewrite, "is_remote", lambda fd: True)
+    else:
+        os.truncate(image, MIB)
+    monkeypatch.setattr(disk.file, "write_all", write := Mock())
+    disk.file.durability.fail_from_now_on(FAILURE)
+    disk.close_blocking()
+    write.assert_not_called()
+
+
+async def test_late_failure_of_a_hung_flush_spares_the_reopened_disk(tmp_path, monkeypatch):
+    async def hang():
+        await returned.wait()
+        raise FlushFailed(StorageFault.MEDIUM, "failed")
+
+    returned, disks = asyncio.Event(), {"data": {"path": "data.img", "size": MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        disk = live.app._disks.by_name["data"]
+        with monkeypatch.context() as patch:
+            patch.setattr(disk.unit.store, "flush", hang)
+            flushing = asyncio.create_task(disk.unit.flush())
+            await asyncio.sleep(0)
+        await disk.close()
+        await disk.open()
+        returned.set()
+        with pytest.raises(FlushFailed):
+            await flushing
+        assert not disk.has_failed
+
+
+async def test_flush_that_fails_while_an_image_is_exchanged_makes_the_writers_stale(tmp_path):
+    disks = {"data": {"path": "data.vhdx", "size": 8 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        live.allowed_error = ERRORS
+        disk = live.app._disks.by_name["data"]
+        async with log_in(live.address()) as session:
+            await session.ready(0)
+            await live.record_writers()
+            await session.write(0, 0, LOST)
+            disk.unit.store.open_files()[0].durability.fail_from_now_on(FAILURE)
+            with pytest.raises(StorageError):
+                await disk.exchange(lambda locks: None, keeps_content=True)
+            assert INITIATOR in disk.unit.stale_hosts.causes
 
 
 async def test_alert_asks_for_a_new_mount_if_writing_again_fails_too(tmp_path, monkeypatch):

@@ -62,6 +62,7 @@ def _rewrite(file: BlockingFile) -> None:
             unflushed.add(at, stop - at)
         if unflushed.is_full:
             with unflushed.flushing():
+                # No test can notice this sync, which only keeps the drive's other files responsive.
                 file.sync()
     file.sync()
 

@@ -256,7 +256,7 @@ def break_manifests(monkeypatch, backup, number=errno.EIO):
     add_bad_sectors(monkeypatch, *(backup / name for name in MANIFESTS), number=number)
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize("road", ["backup", "destination", "restore", "deleted disk"])
 @pytest.mark.parametrize("number", [errno.EIO, errno.EHOSTDOWN, errno.EACCES])
 def test_recovery_stops_while_a_later_backup_cannot_be_read(lab, monkeypatch, road, number):
