@@ -4,12 +4,14 @@ import asyncio
 import os
 import shutil
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import pyiscsi_target
 from pyiscsi_target.client import Portal, Session
+from pyiscsi_target.state.store import StateStore, is_in_use
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -28,6 +30,16 @@ def test_commands_that_only_read_work_on_a_read_only_drive(tmp_path):
         run("disk", "convert", lab.directory / "a.img", tmp_path / "saved.vhdx")
         run("restore", lab.destination, tmp_path / "restored", "--yes")
     assert read_image(tmp_path / "saved.vhdx").startswith(lab.disks["a"])
+
+
+def test_running_server_is_noticed_on_a_drive_that_has_become_read_only(tmp_path):
+    with small_file_system(tmp_path) as mounted, closing(StateStore(mounted / "state")):
+        (view := tmp_path / "view").mkdir()
+        subprocess.run(["mount", "--bind", "-o", "ro", mounted, view], check=True)
+        try:
+            assert is_in_use(view / "state")
+        finally:
+            subprocess.run(["umount", view], check=True)
 
 
 class WithoutId:
