@@ -251,10 +251,7 @@ def progress_bar(name: str) -> Iterator[Callable[[int, int], None]]:
     from rich.progress import Progress
 
     console = Console(stderr=True)
-    if not console.is_terminal:  # older versions of rich print a blank line even if disabled
-        yield lambda done, total: None
-        return
-    with Progress(console=console, transient=True) as progress:
+    with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
         task = progress.add_task(f"{name:>10}", total=None)
 
         def advance(done: int, total: int) -> None:
