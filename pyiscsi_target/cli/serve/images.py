@@ -119,10 +119,7 @@ def set_up_empty_volume(path: Path, options: Options) -> None:
         return
     if not os.path.ismount(directory):
         raise _volume_error(path, errno.ENOENT)
-    if options.web is None:
-        create_appliance_config(path, portals=options.portals)
-    else:
-        create_appliance_config(path, portals=options.portals, web=options.web)
+    create_appliance_config(path, portals=options.portals, web=options.web)
     inform(logging.INFO, f"Created {path} without targets or disks.")
 
 
