@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import click
@@ -48,15 +49,8 @@ def _from_cluster(source: str) -> Gateways:
     from ..storage.ceph.library import Cluster
 
     pool_name, _, name = source.removeprefix(_IN_CEPH).partition("/")
-    cluster = Cluster(None, _USER)
-    try:
-        pool = cluster.pool(pool_name)
-        try:
-            content = pool.read_object(name or _OBJECT, MAX_BYTES + 1)
-        finally:
-            pool.close()
-    finally:
-        cluster.close()
+    with closing(Cluster(None, _USER)) as cluster, closing(cluster.pool(pool_name)) as pool:
+        content = pool.read_object(name or _OBJECT, MAX_BYTES + 1)
     return parse_gateways(content, Path(source))
 
 
