@@ -163,9 +163,9 @@ class _Main(Group):
         prepare_output()
         if lastResort is not None:  # it would print only the name of an event
             lastResort.setFormatter(SentenceFormatter())
-        token = on_delay.set(partial(inform, WARNING))
+        ctx.with_resource(on_delay.set(partial(inform, WARNING)))
         user = next(filter(None, map(os.environ.get, ("SUDO_USER", "USER", "USERNAME"))), None)
-        origin = current_origin.set(Origin("cli", user))
+        ctx.with_resource(current_origin.set(Origin("cli", user)))
         try:
             return super().invoke(ctx)
         except ExpectedError as error:
@@ -198,9 +198,6 @@ class _Main(Group):
                 inform(ERROR, why)
                 sys.exit(ExpectedError.exit_status)
             raise
-        finally:
-            current_origin.reset(origin)
-            on_delay.reset(token)
 
 
 def _lines_of(error: ExpectedError) -> Sequence[str]:

@@ -59,10 +59,9 @@ def result_as_json(enabled: bool, config: Path | None, *, dry_run: bool) -> Iter
     facts: dict[str, object] = {}
     output, errors = io.StringIO(), list[str]()
     kind = None
-    token = _facts.set(facts)
-    add_result(config=config)
     try:
-        with recorded_warnings() as warnings, redirect_stdout(output):
+        with _facts.set(facts), recorded_warnings() as warnings, redirect_stdout(output):
+            add_result(config=config)
             yield
     except BaseException as error:
         errors += _describe(error)
@@ -71,7 +70,6 @@ def result_as_json(enabled: bool, config: Path | None, *, dry_run: bool) -> Iter
             kind = ErrorKind.IN_USE
         raise
     finally:
-        _facts.reset(token)
         messages = [line.rstrip() for line in output.getvalue().splitlines() if line.strip()]
         texts = {"messages": messages, "warnings": warnings, "errors": errors}
         failure = {"error_kind": kind} if errors else {}
