@@ -20,6 +20,7 @@ from ..base import (
 )
 from .buffers import all_zero
 
+_COPY_BYTES = 1 << 20
 _ERASE_READ_BYTES = 1 << 20
 _ERASE_UNIT_BYTES = 64 << 10
 _SUBMITTED_BYTES_MAX = 128 << 10  # larger writes are not submitted, because that copies their data
@@ -190,6 +191,18 @@ async def write_all(file: ImageFile, writes: Iterable[tuple[int, Sequence[Buffer
     for _, outcome in ended:
         if isinstance(outcome, StorageError):
             raise outcome
+
+
+async def copy_data(file: ImageFile, source: int, target: int, length_bytes: int) -> None:
+    """Copy a range to another offset of the file, skipping chunks of zeroes. Raises StorageError.
+
+    The range at `target` must already read as zeroes.
+    """
+    for start in range(0, length_bytes, _COPY_BYTES):
+        data = bytearray(min(_COPY_BYTES, length_bytes - start))
+        await file.read(source + start, memoryview(data))
+        if not all_zero((data,)):
+            await file.write(target + start, (data,))
 
 
 async def erase(file: ImageFile, offset_bytes: int, length_bytes: int) -> None:

@@ -4,9 +4,9 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 from ...util.rounding import div_round_up, round_up
-from ..blocks.buffers import all_zero
-from ..blocks.content import CHUNK_BYTES, first_data
+from ..blocks.content import first_data
 from ..blocks.image import BlockImage
+from ..blocks.image_file import copy_data
 from ..blocks.table import UNKNOWN
 from .allocation import Allocator
 from .format import SECTOR
@@ -97,8 +97,4 @@ async def _copy(tables: Tables, block: int, data_offset: int) -> None:
         data_offset - tables.bitmap_bytes,
     )
     await tables.file.punch(target, length)
-    for start in range(0, length, CHUNK_BYTES):
-        data = bytearray(min(CHUNK_BYTES, length - start))
-        await tables.file.read(source + start, memoryview(data))
-        if not all_zero((data,)):
-            await tables.file.write(target + start, (data,))
+    await copy_data(tables.file, source, target, length)

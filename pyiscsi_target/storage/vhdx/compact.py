@@ -5,9 +5,9 @@ Neither the disk's contents nor its DataWriteGuid change, so its children remain
 
 from collections.abc import Callable
 
-from ..blocks.buffers import all_zero
-from ..blocks.content import CHUNK_BYTES, first_data
+from ..blocks.content import first_data
 from ..blocks.image import BlockImage
+from ..blocks.image_file import copy_data
 from .allocation import Allocator
 from .bat import offset_and_state
 from .format import BlockState
@@ -55,19 +55,9 @@ async def _move_down(tables: Tables, block: int) -> bool:
     target = await tables.space.take_below(size, data_offset)
     if target is None:
         return False
-    await _copy(tables, data_offset, target)
+    await copy_data(tables.file, data_offset, target, size)
     await tables.file.flush()
     is_whole = state == BlockState.FULLY_PRESENT
     await tables.change({block: target if is_whole else ~(target | state)})
     tables.space.free(data_offset, size, clean=False)
     return True
-
-
-async def _copy(tables: Tables, data_offset: int, target: int) -> None:
-    """Copy a block's data, skipping chunks of zeroes."""
-    size = tables.bat.geometry.block_bytes
-    for start in range(0, size, CHUNK_BYTES):
-        data = bytearray(min(CHUNK_BYTES, size - start))
-        await tables.file.read(data_offset + start, memoryview(data))
-        if not all_zero((data,)):
-            await tables.file.write(target + start, (data,))

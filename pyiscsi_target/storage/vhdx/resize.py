@@ -10,9 +10,9 @@ from dataclasses import replace
 from ...util.rounding import div_round_up, round_up
 from ...util.sizes import format_size
 from ..base import StorageError, StorageFault
-from ..blocks.buffers import all_zero
 from ..blocks.content import require_no_data
 from ..blocks.image import BlockImage
+from ..blocks.image_file import copy_data
 from ..blocks.layout import Source
 from .allocation import Allocator
 from .bat import offset_and_state
@@ -33,7 +33,6 @@ from .format import (
 from .metadata import Span
 from .tables import Tables, patched_sectors
 
-_COPY_BYTES = MIB
 _BATCH_BLOCKS = 4096
 
 
@@ -202,11 +201,7 @@ async def _copy_bat(tables: Tables, entry_count: int) -> Span:
     try:
         # Preallocate, so that metadata updates cannot run out of space.
         await tables.file.zero(data_offset, length)
-        for at in range(0, used, _COPY_BYTES):
-            part = memoryview(bytearray(min(_COPY_BYTES, used - at)))
-            await tables.file.read(old.start + at, part)
-            if not all_zero((part,)):
-                await tables.file.write(data_offset + at, (part,))
+        await copy_data(tables.file, old.start, data_offset, used)
         await tables.file.flush()
     except BaseException:
         tables.space.free(data_offset, length, clean=False)
