@@ -10,10 +10,7 @@ TIMEOUT_S = 30.0
 
 
 def is_pipe(path: Path) -> bool:
-    try:
-        return path.is_fifo()
-    except OSError:
-        return False
+    return path.is_fifo()
 
 
 def base_dir_of(config: Path) -> Path:
