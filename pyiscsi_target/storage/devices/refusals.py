@@ -6,11 +6,7 @@ import re
 import shlex
 from pathlib import Path
 
-try:
-    import pwd
-except ImportError:  # Windows, which has no such devices
-    pwd = None  # type: ignore[assignment]
-
+from ...linux import access_remedies
 from .device import ROOT, Device, device_at
 from .identity import persistent_link
 from .uses import together, uses_of
@@ -70,8 +66,7 @@ def rule_for(device: Device, user: str) -> str | None:
 def user_name() -> str:
     """Return the name of this process's user, or the UID if udev might not accept the name."""
     number = os.getuid()
-    try:
-        name = pwd.getpwuid(number).pw_name
-    except KeyError:  # the user has no passwd entry, as in a container
+    name = access_remedies.user_name(number)
+    if name is None:  # the user has no passwd entry, as in a container
         return str(number)
     return str(number) if _UNSAFE.search(name) else name
