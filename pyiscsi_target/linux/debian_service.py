@@ -40,7 +40,6 @@ class Service:
     gid: int
     groups: tuple[int, ...]
     """The IDs of all groups of the service, including those that the unit adds."""
-    home: Path
     is_packaged: bool
     """Whether the unit uses the package's user, program and config, even if its file is in /etc."""
 
@@ -120,7 +119,6 @@ def _read_service(unit: str) -> Service | None:
         uid=entry.pw_uid,
         gid=gid,
         groups=tuple(dict.fromkeys(groups)),
-        home=Path(entry.pw_dir),
         is_packaged=_is_packaged(unit, entry.pw_name, program, config),
     )
 
