@@ -48,7 +48,6 @@ def verify(lu: LogicalUnit, task: Task) -> Outcome:
 async def _verify(lu: LogicalUnit, task: Task, length: int) -> Result:
     lba, blocks = decode_extent(task.cdb)
     expected = b"".join(task.data_out)[:length]
-    lu.statistics.verify_commands += 1
     # One command can cover the whole disk, and a lock for all of it would stall every write.
     for part in parts_of(lu, lba, blocks, limits.OPTIMAL_TRANSFER_LENGTH_BYTES):
         async with lu.ranges.hold(task, part.start, part.stop):
@@ -116,7 +115,6 @@ async def _write_and_verify(lu: LogicalUnit, task: Task) -> Result:
             # The command verifies the medium, so the data must have reached it.
             await lu.store.write(lba * size, data, durable=True)
             expected = written if _byte_check(task.cdb) == COMPARE_ALL else b""
-            lu.statistics.verify_commands += 1
             count = len(written) // size
             for part in parts_of(lu, lba, count, limits.OPTIMAL_TRANSFER_LENGTH_BYTES):
                 await _compare(lu, task, part, expected)

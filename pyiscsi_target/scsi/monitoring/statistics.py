@@ -43,7 +43,6 @@ class Statistics:
     write_bytes: int = 0
     write_errors: int = 0
     copied_bytes: int = 0  # copied to this disk by EXTENDED COPY or ODX
-    verify_commands: int = 0
     verify_bytes: int = 0
     verify_errors: int = 0
     check_conditions: int = 0

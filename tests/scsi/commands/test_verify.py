@@ -72,7 +72,6 @@ def test_verify_compares_every_block_with_the_data(size):
     result = run(lu, NEXUS, build(VERIFY, size, 1, 2, bytchk(1)), [changed])
     assert sense_of(result) == MISCOMPARE
     assert information(result) == 2
-    assert lu.statistics.verify_commands == 2
     assert lu.statistics.verify_errors == 1
 
 
