@@ -303,6 +303,6 @@ class SessionRegistry:
     def _detach(self, session: Session) -> None:
         assert session.device is not None
         assert session.nexus is not None
-        session.device.detach(session.nexus, lost=True)
+        session.device.detach(session.nexus)
         if not session.nexus.is_validator:
             self.hosts.session_ended(session.nexus, has_logged_out=session.has_left)

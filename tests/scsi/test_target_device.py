@@ -142,7 +142,7 @@ def test_new_nexus_gets_a_power_on_attention_from_every_unit(nexus):
 
 def test_returning_nexus_gets_a_nexus_loss_attention(nexus):
     device = attached(nexus)
-    device.detach(nexus, lost=True)
+    device.detach(nexus)
     again = make_nexus()
     again.luns.update(nexus.luns)
     device.attach(again)
@@ -162,7 +162,7 @@ def test_number_of_remembered_nexuses_is_bounded(nexus, monkeypatch):
         visitor.luns.update(nexus.luns)
         device.attach(visitor)
         reported.append(sense_of(execute(device, visitor, READ))[1])
-        device.detach(visitor, lost=False)
+        device.detach(visitor)
     new, known = POWER_ON, Asc.I_T_NEXUS_LOSS_OCCURRED
     assert reported == [new, new, known, new, known, new]
 
@@ -171,10 +171,10 @@ def test_detach_releases_reserve_and_removal_prevention(nexus):
     device = attached(nexus)
     execute(device, nexus, "16")
     execute(device, nexus, "1e 00 00 00 01")
-    device.detach(nexus, lost=False)
+    device.detach(nexus)
     assert nexus.luns[0].reserved_by is None
     assert not nexus.luns[0].prevented_by
-    device.detach(nexus, lost=True)
+    device.detach(nexus)
 
 
 async def test_detach_aborts_only_the_tasks_of_that_nexus():
@@ -189,7 +189,7 @@ async def test_detach_aborts_only_the_tasks_of_that_nexus():
     transferring = make_task(nexus, WRITE)
     device.register(transferring)
     await settle()
-    device.detach(nexus, lost=True)
+    device.detach(nexus)
     assert mine.aborted
     assert transferring.aborted
     assert not theirs.aborted

@@ -453,7 +453,7 @@ async def test_task_cleared_by_another_nexus_keeps_its_task_aborted_status(scena
 
 
 async def test_commands_wait_for_the_stale_writes_of_a_lost_nexus(scenario):
-    scenario.target.detach(scenario.other, lost=True)
+    scenario.target.detach(scenario.other)
     read = start(scenario.disk_read(scenario.idle))
     await settle()
     assert not scenario.stores[0].requests("read")
@@ -462,11 +462,11 @@ async def test_commands_wait_for_the_stale_writes_of_a_lost_nexus(scenario):
 
 
 async def test_new_session_after_a_cold_reset_gets_a_power_on_attention(scenario):
-    scenario.target.detach(scenario.other, lost=True)
+    scenario.target.detach(scenario.other)
     scenario.target.attach(scenario.other)
     assert scenario.take_attentions("other", scenario.disk) == [LOSS]
     await scenario.manage(Function.TARGET_COLD_RESET)
-    scenario.target.detach(scenario.other, lost=True)
+    scenario.target.detach(scenario.other)
     scenario.target.attach(scenario.other)
     assert scenario.take_attentions("other", scenario.disk) == [FIRST]
     await scenario.finish()

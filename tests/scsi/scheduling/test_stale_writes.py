@@ -190,5 +190,5 @@ async def test_nexus_in_doubt_starts_no_new_writes():
     assert (await start(execute(lu, write(OLD, b"a")))).status == Status.GOOD
     assert not lu.slow_path
     for nexus in (OLD, NEW):
-        device.detach(nexus, lost=False)
+        device.detach(nexus)
         nexus.luns.clear()
