@@ -392,8 +392,7 @@ class InitiatorConnection:
         pdu = LogoutResponse.unpack(*header)
         self.writer.acknowledge(pdu)
         self.closed = not pdu.response
-        waits = pdu.time2wait_s, pdu.time2retain_s
-        self._events.append(LogoutFinished(pdu.itt, pdu.response, *waits))
+        self._events.append(LogoutFinished(pdu.itt, pdu.response))
 
     def _on_async(self, header: Header, data: memoryview) -> None:
         pdu = AsyncMessage.unpack(*header)
@@ -409,7 +408,7 @@ class InitiatorConnection:
         rejected = NopOut.unpack(data)
         if opcode_of(data) == Opcode.SCSI_COMMAND:
             self.commands.pop(rejected.itt, None)
-        self._events.append(RequestRejected(pdu.reason, rejected.itt, bytes(data)))
+        self._events.append(RequestRejected(pdu.reason, rejected.itt))
 
 
 _NO_DATA = memoryview(b"")

@@ -68,8 +68,6 @@ class TaskManagementFinished:
 class LogoutFinished:
     itt: int
     response: int
-    time2wait_s: int
-    time2retain_s: int
 
 
 @dataclass(slots=True)
@@ -84,11 +82,10 @@ class AsyncMessageReceived:
 
 @dataclass(slots=True)
 class RequestRejected:
-    """The target has rejected a PDU (section 11.17); `itt` and `header` belong to this PDU."""
+    """The target has rejected a PDU (section 11.17); `itt` belongs to this PDU."""
 
     reason: int
     itt: int
-    header: bytes
 
 
 @dataclass(slots=True)
