@@ -142,8 +142,6 @@ class _Reader:
         self._name = name
 
     def origin(self) -> Layout:
-        if self._file_bytes < OLD_FOOTER_BYTES:
-            raise self._invalid("footer", 0, f"the file has only {self._file_bytes} bytes")
         layout = self._footers()
         if layout.footer.disk_type == DiskType.DIFFERENCING:
             layout.header = self._header(layout.footer)
@@ -151,8 +149,6 @@ class _Reader:
         return layout
 
     def layout(self) -> Layout:
-        if self._file_bytes < OLD_FOOTER_BYTES:
-            raise self._invalid("footer", 0, f"the file has only {self._file_bytes} bytes")
         layout = self._footers()
         if layout.footer.disk_type == DiskType.FIXED:
             self._check_fixed(layout)
@@ -176,6 +172,8 @@ class _Reader:
 
     def _footers(self) -> Layout:
         """Read the footer at the end, or a dynamic disk's copy of it if the footer is damaged."""
+        if self._file_bytes < OLD_FOOTER_BYTES:
+            raise self._invalid("footer", 0, f"the file has only {self._file_bytes} bytes")
         try:
             offset, footer = self._footer_at_end()
         except DamagedError as damage:
