@@ -38,7 +38,9 @@ PERMITTED = {
     "admin/jobs/backup_report.py": {"status", "backups delete", "backups forget"},
     "admin/monitoring/delivery.py": {"status"},  # only in notifications
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
-    "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
+    # Messages of `restore`, which the web UI does not have.
+    "backup/restore/access.py": {"backups restore-server"},
+    "backup/restore/server.py": {"backups restore-server", "target change", "target secret"},
     "backup/verification.py": {"backup"},  # no form has --full
     "config/access/acl_advice.py": {"allow"},  # unfinished setup, for `check` and the log
     "config/editing/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point

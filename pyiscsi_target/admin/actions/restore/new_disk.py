@@ -247,7 +247,10 @@ def _rejoin_jobs(new: Additions, disk: str, name: str) -> None:
     for job_name, table in new.edit.document.get(SNAPSHOT_JOBS, {}).items():
         covered = table.get("disks", [])
         if name not in covered and not group.isdisjoint(covered):
-            options = [f"--disk={other}" for other in (*covered, name)]
-            command = command_line("schedule", "change", str(new.context.file), job_name, *options)
-            text = f'It is not in snapshot job "{job_name}". To add it, run: {command}'
+            words = [str(new.context.file), job_name, *(f"--disk={d}" for d in (*covered, name))]
+            remedy = new.context.wording(
+                cli=f"run: {command_line('schedule', 'change', *words)}",
+                web="edit the job on the Disks page.",
+            )
+            text = f'It is not in snapshot job "{job_name}". To add it, {remedy}'
             new.context.inform(logging.WARNING, text)

@@ -239,8 +239,10 @@ def _warn_of_removed(
     context, saved, newest = new.context, new.plan.saved, new.plan.newest
     removed = [name for name in saved.config.targets if name not in newest.config.targets]
     for name in removed:
-        command = command_line("target", "add", str(context.file), name)
-        remedy = context.wording(cli=f"run `{command}`", web="add it on the Targets page")
+        remedy = context.wording(
+            cli=f"run `{command_line('target', 'add', str(context.file), name)}`",
+            web="add it on the Targets page",
+        )
         text = f"Target {name} is left out, because the newest config no longer has it."
         then = "Then map its disks, set any CHAP secret, and allow its initiators."
         context.inform(logging.WARNING, f"{text} To get it back, {remedy}. {then}")
