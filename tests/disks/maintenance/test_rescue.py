@@ -186,6 +186,7 @@ async def test_failed_rescue_changes_no_file_and_a_second_one_has_later_writes(
             elif failure == "cancel":
                 after_copy(patch, cancel)
             else:
+                chain.live.allowed_error += ("disk_error",)
                 patch.setattr(type(chain.live.app._units["data"].store), "flush", fail)
             await chain.fails("disk rescue data")
         assert files_of(chain) == before
