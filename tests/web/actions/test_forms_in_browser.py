@@ -180,14 +180,13 @@ async def test_remedy_focuses_its_setting_and_the_confirmation_fits_a_phone(lab,
 
 
 @pytest.mark.exhaustive
-async def test_long_result_of_an_operation_is_collapsed_except_for_errors(lab, browser):
+async def test_long_result_of_an_operation_is_shown_whole(lab, browser):
     messages = {key: [f"{key} {n}" for n in range(9)] for key in ("warnings", "output", "errors")}
     operation = {"id": "1", "title": "Restore", "state": "failed", **messages}
     async with open_page(browser, lab.url) as page:
         await page.route("**/api/operations", lambda route: route.fulfill(json=[operation]))
-        await expect(page.get_by_text("errors 8")).to_be_visible()
-        await expect(page.get_by_text("output 0")).to_be_visible()
-        await expect(page.get_by_text("output 8")).to_be_hidden()
+        for key in messages:  # even the output can contain a warning
+            await expect(page.get_by_text(f"{key} 8")).to_be_visible()
 
 
 @pytest.mark.exhaustive
