@@ -61,6 +61,7 @@ class _Pipe(io.FileIO):
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
+            atexit.register(self.close)  # or Python would write the buffer again, and complain
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
 
 
