@@ -57,8 +57,10 @@ def _roll_back_expanded_disk(reader):
     reader.run(next(text for _, text in BLOCKS if "rbd snap rollback" in text))
     reader.run("pyiscsi-target serve config.toml")
     reader.run("pyiscsi-target status config.toml >status || true; grep truncated status")
+    reader.run("grep ^Critical status")
     reader.run("rbd resize rbd/data --size 200G --id iscsi")
-    reader.run("while pyiscsi-target status config.toml | grep truncated; do :; done")
+    # Wait for the alert to end. Its event stays in the report.
+    reader.run("while pyiscsi-target status config.toml | grep ^Critical; do :; done")
 
 
 if __name__ == "__main__":
