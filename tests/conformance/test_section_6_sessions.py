@@ -35,8 +35,7 @@ class Device:
     def abort_tasks(self, nexus, luns):
         """Do nothing, because these tests run no tasks."""
 
-    def detach(self, nexus, *, lost):
-        assert lost
+    def detach(self, nexus):
         if self.is_attached(nexus):
             self.lost.append(nexus)
 

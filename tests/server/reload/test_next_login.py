@@ -159,7 +159,7 @@ async def test_a_command_without_the_force_option_only_warns(tmp_path):
         ((*TARGET_CHANGE, "--set", "data_digest=required"), "DataDigest"),
         ((*TARGET_CHANGE, "--set", "max_sessions=1"), "max_sessions"),
         ((*SETTINGS, "--set", "max_connections_per_address=1"), "max_connections_per_address"),
-        (("target", "secret"), "secret"),
+        (("target", "secret", "--stdin"), "secret"),
         (("target", "disable", TARGET, "--force"), "disabled"),
         (("portal", "disable", B, "--force"), "disabled"),
         (("deny", OWNER.name), "not allowed"),
@@ -169,7 +169,8 @@ async def test_a_predicted_denial_happens_and_raises_an_alert(tmp_path, words, c
     owner = replace(OWNER, credentials=Credentials("node", SECRET, "target", MUTUAL))
     async with cluster_in(tmp_path, owner) as cluster:
         for options in (["--dry-run"], []):
-            warnings = (await change(cluster.file, *words, *options))["warnings"]
+            result = await change(cluster.file, *words, *options, stdin="a-new-password")
+            warnings = result["warnings"]
             assert any(OWNER.name in one and cause in one for one in warnings), warnings
             assert SECRET.decode() not in str(warnings)
         cluster.owner.drop()

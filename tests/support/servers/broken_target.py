@@ -135,8 +135,8 @@ class Breaker:
         """Remove a registration when its session ends."""
         real = TargetDevice.detach
 
-        def detach(device: TargetDevice, nexus: Nexus, *, lost: bool) -> None:
-            real(device, nexus, lost=lost)
+        def detach(device: TargetDevice, nexus: Nexus) -> None:
+            real(device, nexus)
             for unit in nexus.luns.values():
                 state = unit.reservations
                 if nexus.key in state.registrations:
