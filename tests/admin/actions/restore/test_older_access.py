@@ -64,9 +64,9 @@ def test_disk_of_an_older_backup_gets_its_newest_settings(lab):
     assert tomlkit.parse(lab.config.read_text())["disks"]["a"]["write_cache"] is False
 
 
-def test_later_backup_without_a_manifest_has_no_newer_access(lab):
+def test_later_backup_without_a_manifest_may_have_newer_access(lab):
     (lab.destination / "2999-01-01T00-00-00Z" / "config.disks").mkdir(parents=True)
-    assert lab.restored() == lab.disks
+    assert lab.restored(status=1) is None
 
 
 def test_deleted_disk_returns_to_the_luns_that_it_had_while_its_image_was_missing(lab):
