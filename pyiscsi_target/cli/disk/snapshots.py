@@ -57,23 +57,23 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
         images = images_supporting_snapshots(loaded, context.file)
     neighbors = Neighbors()
 
-    def describe(disk: str) -> list[Json] | StorageError:
+    def describe(disk: str) -> tuple[list[Json], list[str]] | StorageError:
         try:
             if not (described := _describe_all(images[disk], neighbors)):
                 _require_present(disk, images[disk], loaded, base_dir_of(context.file))
         except StorageError as error:
             return error
-        _warn_of_unlisted_parents(disk, images[disk], described)
-        return described
+        return described, _unlisted_parents(images[disk], described)
 
     calls = {(image, disk): partial(describe, disk) for disk, image in images.items()}
     results = run_unless_stalled(calls, SPIN_UP_S)
     found: dict[str, list[Json]] = {}
+    unlisted: dict[str, list[str]] = {}
     errors = []
     for disk, image in images.items():
         result = results.get((image, disk), f"{image} or one of its parents is not responding")
-        if isinstance(result, list):
-            found[disk] = result
+        if isinstance(result, tuple):
+            found[disk], unlisted[disk] = result
         else:
             errors.append(f'disk "{disk}": {result}')
     if as_json:
@@ -82,23 +82,25 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
         echo("No disk supports snapshots.")
     else:
         _print(found)
+    for disk, needed in unlisted.items():
+        if needed:
+            echo(
+                f'Disk "{disk}" still needs {", ".join(needed)}. Do not delete these files: they'
+                " are snapshots that were created under another image name.",
+                err=True,
+            )
     if errors:
         raise ExpectedError("; ".join(errors))
 
 
-def _warn_of_unlisted_parents(disk: str, image: Path, described: list[Json]) -> None:
-    """Warn of parents that are snapshots from before the image was renamed.
+def _unlisted_parents(image: Path, described: list[Json]) -> list[str]:
+    """Return the parents that are snapshots from before the image was renamed.
 
     They are not listed as its snapshots, and look like leftovers, but the disk still needs them.
     """
     listed = {Path(snapshot["path"]).name for snapshot in described}
     parents = filter(parse_snapshot_path, parents_of(image))
-    if needed := [str(parent) for parent in parents if parent.name not in listed]:
-        echo(
-            f'Disk "{disk}" still needs {", ".join(needed)}. Do not delete these files: they are'
-            " snapshots that were created under another image name.",
-            err=True,
-        )
+    return [str(parent) for parent in parents if parent.name not in listed]
 
 
 def _require_present(disk: str, image: Path, config: Config, base_dir: Path) -> None:

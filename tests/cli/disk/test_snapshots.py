@@ -122,3 +122,13 @@ async def test_restore_reports_a_shrunk_disk_if_no_length_was_recorded(truncated
     label_file(truncated).unlink()
     assert "shrunk from 2 MiB to 1 MiB" in (await succeeds("disk", "restore", "one", disk)).stdout
     assert "shrunk" not in (await succeeds("disk", "restore", "one", disk)).stdout
+
+
+async def test_parents_from_before_a_rename_are_named_after_the_list(tmp_path):
+    old, new = tmp_path / "old.vhdx", tmp_path / "new.vhdx"
+    await succeeds("disk", "create", old, "--size", "8MiB")
+    await succeeds("disk", "snapshot", "one", old)
+    old.rename(new)
+    await succeeds("disk", "snapshot", "two", new)
+    last = (await succeeds("disk", "snapshots", new)).output.splitlines()[-1]
+    assert f"still needs {tmp_path / 'old@one.vhdx'}." in last
