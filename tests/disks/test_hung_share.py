@@ -1,4 +1,4 @@
-"""A share that hangs, in each of its roles, beside the disk "data" on a healthy drive."""
+"""A share that hangs, in each of its roles, next to the disk "data" on a healthy drive."""
 
 import asyncio
 import json

@@ -113,7 +113,7 @@ def lab_in(tmp_path, *, has_local_secrets=False):
         directory, mounted, (source if has_local_secrets else mounted) / "secrets"
     )
     with mounted_share(source, mounted) as share:
-        # Other files beside the cluster's images lead to the share too.
+        # Other files next to the cluster's images lead to the share too.
         os.symlink(mounted / "unused/linked.vhdx", directory / "disks/link.vhdx")
         create_child(directory / "disks/foreign.vhdx", mounted / "golden/base.vhdx")
         yield Lab(directory, config, mounted, share)

@@ -114,7 +114,7 @@ class Gate:
 
     A request that keeps the node from committing therefore blocks. Only such a failure takes time:
     after `PATIENCE_S`, the requests are added to `blocked`, and the share recovers. A caller with a
-    shorter deadline would escape that, so the requests that `is_known_to_block` are added at once.
+    shorter deadline would escape that, so a request that `is_known_to_block` is added immediately.
     """
 
     def __init__(self, share, node, is_exempt, is_known_to_block):

@@ -21,7 +21,7 @@ def require_readable_successors(backup: Backup, search: Search) -> None:
 
 
 def require_newest_access(backup: Backup, search: Search, inform: Inform) -> None:
-    """Raise ExpectedError if a later backup beside this one has other targets or secrets."""
+    """Raise ExpectedError if a later backup next to this one has other targets or secrets."""
     require_readable_successors(backup, search)
     if not (later := _later(backup, search)):
         return

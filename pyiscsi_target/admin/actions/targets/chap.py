@@ -366,7 +366,7 @@ def _require_unused(context: ActionContext, config: Config, target: str) -> None
     if initiators := sorted({name for name, user in users if user == chap.user}):
         remedy = context.wording(
             cli=f"to see it, read {chap.secret.path}; to change it, use --keep-old or --stdin",
-            web="to change it, keep it valid beside the new one, or enter a secret",
+            web="to change it, keep it valid in addition to the new one, or enter a secret",
         )
         message = f"the CHAP secret of target {target} is in use by {listed(initiators)}; {remedy}"
         raise UsageError(message).of_kind(ErrorKind.IN_USE)
