@@ -5,6 +5,7 @@ import logging
 import os
 import signal
 import sys
+from collections import Counter
 
 import pytest
 
@@ -17,8 +18,10 @@ from pyiscsi_target.client import (
     Session,
     parse_url,
 )
+from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.embedded import TARGET, _with_defaults
+from pyiscsi_target.scsi.task import Status
 from tests.support.system.process import run_tool
 
 MIB = 1 << 20
@@ -148,6 +151,39 @@ async def test_drop_and_corrupt_can_select_an_initiator():
             await other.ready(0)
             with pytest.raises(ConnectionLost):
                 await node.ready(0)
+
+
+async def statuses_of_reads(session, luns):
+    """Send one read to each of the LUNs at the same time, and return their statuses."""
+    reads = [session.execute(lun, read_16(0, 1), read_length=512) for lun in luns]
+    return [result.status for result in await asyncio.gather(*reads)]
+
+
+@pytest.mark.parametrize("options", [{}, {"latency": "1ms"}, {"every": 3}])
+async def test_fault_ends_after_exactly_its_number_of_concurrent_commands(options):
+    async with serve("ram:", "ram:") as target:
+        url = parse_url(target.url)
+        async with Session.connect(url.portal, url.target) as session:
+            await session.ready(0)
+            await session.ready(1)
+            fault = target.fault(error="busy", times=5, **options)
+            statuses = await statuses_of_reads(session, [0, 1] * 12)
+            assert Counter(statuses) == {Status.BUSY: 5, Status.GOOD: 19}
+            assert fault.commands == 5
+            assert target._ask("status")["faults"] == []
+
+
+async def test_only_the_error_that_a_command_gets_counts_it():
+    async with serve() as target:
+        url = parse_url(target.url)
+        async with Session.connect(url.portal, url.target) as session:
+            await session.ready(0)
+            first = target.fault(error="busy", times=2)
+            slow = target.fault(latency="1ms")
+            second = target.fault(error="task-set-full", times=1)
+            statuses = await statuses_of_reads(session, [0] * 4)
+            assert statuses == [Status.BUSY, Status.BUSY, Status.TASK_SET_FULL, Status.GOOD]
+            assert (first.commands, second.commands, slow.commands) == (2, 1, 4)
 
 
 async def test_fault_counts_its_commands_even_after_it_has_expired():

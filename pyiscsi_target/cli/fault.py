@@ -57,6 +57,7 @@ def fault() -> None:
     "--lba", metavar="FIRST[-LAST]", help="Affect only commands that access these blocks."
 )
 @click.option("--every", type=click.IntRange(1), metavar="N", help="Affect only every Nth command.")
+@click.option("--times", type=click.IntRange(1), metavar="N", help="End after N affected commands.")
 @_for_option
 @json_result
 def add(config: Path, **options: object) -> None:
@@ -154,7 +155,8 @@ def drop(config: Path, **options: object) -> None:
 def corrupt(config: Path, **options: object) -> None:
     """Simulate network corruption by sending one bad data digest on each connection.
 
-    This affects only initiators that use data digests.
+    The result counts the connections that use data digests. Each gets the bad digest with its next
+    data, so an idle one has not received it yet.
     """
     answer = _ask(config, "corrupt", **_to_send(config, options))
     add_result(corrupted=answer["corrupted"])

@@ -32,15 +32,15 @@ async def test_faults_are_added_listed_and_cleared(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         options = ("--disk", "disk", "--latency", "200ms", "--for", "30s")
         assert "Injected fault 1" in (await fault(tmp_path, "add", *options)).stdout
-        await fault(tmp_path, "add", "--stall", "--every", "2")
+        await fault(tmp_path, "add", "--stall", "--every", "2", "--times", "3")
         listed = (await fault(tmp_path, "list")).stdout
         assert "1      latency=200ms disk=disk for=30s  0" in listed
-        assert "2      stall every=2" in listed
+        assert "2      stall every=2 times=3" in listed
         config = str(tmp_path / "config.toml")
         status = await asyncio.to_thread(CliRunner().invoke, main, ["status", config])
         assert "latency=200ms disk=disk for=30s\n" in status.stdout
         values = json.loads((await fault(tmp_path, "list", "--json")).stdout)
-        assert values[1] == {"fault": 2, "commands": 0, "stall": True, "every": 2}
+        assert values[1] == {"fault": 2, "commands": 0, "stall": True, "every": 2, "times": 3}
         assert (await fault(tmp_path, "clear", "1")).stdout == "Cleared faults: 1\n"
         missing = await fault(tmp_path, "clear", "1")
         assert (missing.exit_code, missing.stderr) == (1, "there is no fault 1\n")

@@ -6,6 +6,7 @@ like real ones, so initiators get the same sense data.
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -29,7 +30,10 @@ class Fault:
     lbas: range | None = None  # only commands that address one of these blocks
     every: int = 1  # only every nth matching command, starting with the nth
     number: int = 0  # as `fault list` shows it
+    times: int | None = None  # the number of commands to affect; None: no limit
+    end: Callable[[], object] = lambda: None  # called once those commands have been delayed
     seen: int = field(default=0, init=False)
+    delayed: int = field(default=0, init=False)  # the commands whose delay is over
     failed_disks: set[str] = field(default_factory=set, init=False)  # with a storage error
 
     def count_commands(self) -> int:
@@ -37,6 +41,8 @@ class Fault:
 
     def happens_to(self, task: Task, command: CommandKey, lba: int, blocks: int) -> bool:
         """Count the command if it matches, and return whether the fault applies to it."""
+        if self.count_commands() == self.times:
+            return False
         if command not in self.commands or self.initiator not in (None, task.nexus.initiator_name):
             return False
         if self.lbas and not (lba < self.lbas.stop and self.lbas.start < lba + blocks):
@@ -74,8 +80,13 @@ class Faults:
         self._tasks.wake()
 
     def of(self, task: Task, command: CommandKey, lba: int, blocks: int) -> list[Fault]:
-        """Return the faults that apply to a command."""
-        faults = [fault for fault in self.active if fault.happens_to(task, command, lba, blocks)]
+        """Return the faults that apply to a command. Only the oldest matching error applies."""
+        faults: list[Fault] = []
+        for fault in self.active:
+            if fault.error and any(earlier.error for earlier in faults):
+                continue
+            if fault.happens_to(task, command, lba, blocks):
+                faults.append(fault)
         if faults:
             task.nexus.faulted_tags.add(task.tag)
         return faults
@@ -86,3 +97,6 @@ class Faults:
             async with asyncio.timeout(fault.latency_s):
                 while fault in self.active and not task.aborted:
                     await self._tasks.wait_for_change(task)
+        fault.delayed += 1
+        if fault.delayed == fault.times:  # ending it sooner would cut the delays short
+            fault.end()
