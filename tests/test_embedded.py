@@ -87,7 +87,7 @@ async def test_drop_closes_connections_and_allows_new_ones():
     async with serve() as target:
         url = parse_url(target.url)
         async with Session.connect(url.portal, url.target) as session:
-            target.drop()
+            assert target.drop() == 1
             with pytest.raises(ConnectionLost):
                 await session.ready(0)
         await use(target)
@@ -147,7 +147,8 @@ async def test_drop_and_corrupt_can_select_an_initiator():
             Session.connect(url.portal, url.target, Initiator(data_digest=True)) as other,
         ):
             assert target.corrupt("node1") == 0
-            target.drop(initiator="node1")
+            assert target.drop(initiator="node1") == 1
+            assert target.drop(NODE.name) == 0
             await other.ready(0)
             with pytest.raises(ConnectionLost):
                 await node.ready(0)
