@@ -49,8 +49,11 @@ class Tree:
 
     def _entry(self, path):
         node = os.lstat(path).st_ino
-        if node not in self.nodes:  # the descriptor keeps the number from being reused
-            self.nodes[node] = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+        # The descriptor keeps the number from being reused. An earlier one may have a deleted name.
+        earlier = self.nodes.get(node)
+        self.nodes[node] = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+        if earlier is not None:
+            os.close(earlier)
         return struct.pack("Q8xQ16x", node, _NAME_VALID_S) + self._attributes(self.path(node))
 
     def init(self, path, body):
@@ -91,8 +94,8 @@ class Tree:
         os.rename(f"{path}/{old}", f"{self.path(*struct.unpack_from('Q', body))}/{new}")
 
     def link(self, path, body):
-        original = os.readlink(self.path(*struct.unpack_from("Q", body)))
-        os.link(original, f"{path}/{_names(body[8:])[0]}")
+        original = self.path(*struct.unpack_from("Q", body))
+        os.link(original, f"{path}/{_names(body[8:])[0]}", follow_symlinks=True)
         return self.lookup(path, body[8:])
 
     def open(self, path, body):
