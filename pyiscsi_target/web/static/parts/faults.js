@@ -28,13 +28,13 @@ export function drawFaults(status, change) {
   const end = (number) => change("DELETE", `api/faults/${number}`);
   return panel("Fault injection", null,
     h("ul.faults", faults.map((fault) => h("li", { key: fault.fault },
-      h("p", `${fault.fault}: ${describe(fault)} `,
+      h("p", `${fault.fault}: ${describeFault(fault)} `,
         h("span.soft", `(${count(fault.commands, "command")} affected)`)),
       isAllowed && h("button", { onclick: () => end(fault.fault) }, "Clear")))),
     isAllowed && form(status, change));
 }
 
-function describe({ fault, commands, disk, initiator, duration, freeze, stall, ...options }) {
+export function describeFault({ fault, commands, disk, initiator, duration, freeze, stall, ...options }) {
   return [
     freeze && "power failure",
     stall && "stall",
