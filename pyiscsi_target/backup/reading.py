@@ -23,6 +23,7 @@ from ..storage.dirty_bitmap import (
     runs,
 )
 from ..storage.file.engine import FileIo
+from ..storage.file.engine.page_cache import drop_cache
 from ..storage.file.errors import mapped_errors
 from ..storage.file.file_system import FUSE, file_system_type, reports_holes_reliably
 from ..storage.images.orphans import unlocked
@@ -42,7 +43,6 @@ from .checksums import (
 )
 from .destination import Image
 from .manifest import Check, add_range
-from .output_file import drop_cache
 
 # How many blocks are read ahead. Each takes at most twice its size in the page cache, however long
 # the chain is.

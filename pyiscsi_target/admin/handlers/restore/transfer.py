@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from struct import Struct
 
-from ....backup.output_file import drop_cache
 from ....backup.restore.in_place import Estimate, Overwriter, Room
 from ....disks.disk import ServedDisk
 from ....disks.fixed_space import FixedSpace
@@ -16,6 +15,7 @@ from ....disks.tracking.change_tracker import layers
 from ....log import log_event
 from ....storage.base import BackingStore, Buffer, StorageError, StorageFault
 from ....storage.dirty_bitmap import BLOCK_BYTES
+from ....storage.file.engine.page_cache import drop_cache
 from ....util.threads import run_in_thread
 from ...control import Json
 from ...control.responses import RestoreDiskResponse
