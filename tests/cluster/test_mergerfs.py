@@ -1,4 +1,4 @@
-"""Power cuts below mergerfs, which ignores RWF_DSYNC and the sync of a directory."""
+"""Images on mergerfs, which ignores RWF_DSYNC and the sync of a directory."""
 
 import asyncio
 
@@ -9,6 +9,7 @@ from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.open import open_image
+from tests.support.frontends.commands import change
 from tests.support.servers.server import TARGET, Setup, serving, wait_for_host_record
 from tests.support.storage.images import MIB
 from tests.support.system.mergerfs import mergerfs
@@ -52,3 +53,23 @@ def test_the_name_of_a_new_image_survives_a_power_cut(tmp_path):
             cut_power(drive)
         remount(drive)
         assert (drive / image.name).stat().st_size == MIB
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("name", ["disk.vhd", "disk.vhdx"])
+async def test_deleted_snapshot_changes_no_data_if_inode_numbers_follow_names(tmp_path, name):
+    branch, config = tmp_path / "branch", tmp_path / "config.toml"
+    branch.mkdir()
+    with (
+        mergerfs(branch, tmp_path / "pool", "use_ino", "inodecalc=path-hash") as pool,
+        serving(Setup({"disk": {"path": pool / name, "size": 8 * MIB}}), tmp_path) as server,
+    ):
+        async with Session.connect(Portal(*server.address), TARGET) as session:
+            await session.ready(0)
+            await session.write(0, FIRST_LBA, DATA)
+            await change(config, "disk", "snapshot", "one", "disk")
+            await session.write(0, 5 * FIRST_LBA, DATA[::-1])
+            before = await session.read(0, 0, 8 * FIRST_LBA)
+            await change(config, "disk", "delete-snapshot", "one", "disk")
+            is_unchanged = await session.read(0, 0, 8 * FIRST_LBA) == before
+    assert is_unchanged

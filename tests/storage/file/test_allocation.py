@@ -98,6 +98,15 @@ def test_punch_probe_does_not_change_the_file(fd, size_bytes):
     assert os.pread(fd, size_bytes, 0) == b"a" * size_bytes
 
 
+@pytest.mark.parametrize("is_share", [False, True])
+def test_punch_probe_restores_the_time_except_on_a_share(fd, monkeypatch, is_share):
+    monkeypatch.setattr(holes, "is_remote", lambda fd: is_share)
+    monkeypatch.setattr(holes, "allocate_mode", lambda fd, *_: os.utime(fd) or True)  # as ext4 does
+    os.utime(fd, ns=(1, 10**9))
+    assert can_punch(fd, SIZE_BYTES)
+    assert (os.fstat(fd).st_mtime_ns == 10**9) is not is_share
+
+
 def test_read_only_file_is_assumed_to_support_holes(tmp_path, fd):
     reading = os.open(tmp_path / "disk.img", os.O_RDONLY)
     assert can_punch(reading, SIZE_BYTES) is (holes.fallocate is not None)

@@ -294,6 +294,35 @@ async def test_a_resize_that_fails_can_be_repeated(kind, size):
     assert 1 < failing < 19
 
 
+class LosingFlushes(FailingFlushes):
+    """As on ext4, the failed flush loses the data but keeps the length, and later ones fail too."""
+
+    def flush_blocking(self):
+        try:
+            super().flush_blocking()
+        except StorageError:
+            self.failing = 0
+            self.changes.clear()
+            size_bytes = len(self.content)
+            self.content = self.durable[:size_bytes].ljust(size_bytes, b"\0")
+            raise
+
+
+@pytest.mark.parametrize("size", [SIZE + 512, 400 * BLOCK])
+async def test_image_opens_if_only_its_new_length_survives_a_failed_flush(empty, size):
+    image = await filled(empty)
+    for failing in range(20):
+        file = LosingFlushes(image)
+        file.failing = failing
+        try:
+            await open_vhd(file).resize(size)
+        except StorageError:
+            assert await read_all(open_vhd(RecordingFile(file.killed())), 0, SIZE) == DATA
+        else:
+            break
+    assert 1 < failing < 19
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fixed", "dynamic"])
 async def test_qemu_sees_the_new_size(tmp_path, kind):

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
+from uuid import UUID
 
 NAMES = {
     1: "lookup", 3: "getattr", 4: "setattr", 14: "open", 15: "read", 16: "write", 17: "statfs",
@@ -20,6 +21,8 @@ NAMES = {
 _WITHOUT_REPLY = {2, 36, 42}  # forget, interrupt, batch forget
 _WRITEBACK_CACHE, _BIG_WRITES, _DIRECT_IO, _SETS_SIZE = 1 << 16, 1 << 5, 1, 1 << 3
 _MAX_WRITE = 128 * 1024
+SPARED_BTRFS = UUID("0f6f3c1e-5d0b-4c57-9a53-7b1f2d8e4a60")
+_BTRFS_UUID_OFFSET = 32  # in each superblock and tree block
 
 
 class Passthrough:
@@ -63,7 +66,18 @@ class Passthrough:
 
     def write(self, fd, body):
         time.sleep(self.write_delay_s)
-        return struct.pack("I4x", os.pwrite(fd, body[40:], *struct.unpack_from("8xQ", body)))
+        (offset,), data = struct.unpack_from("8xQ", body), body[40:]
+        if self._rejects(offset, data):
+            raise OSError(errno.EIO, "rejected")
+        return struct.pack("I4x", os.pwrite(fd, data, offset))
+
+    def _rejects(self, offset, data):
+        """Return whether `reject_writes` applies."""
+        try:
+            start = int(os.readlink(f"{self.source}.rejects"))
+        except FileNotFoundError:
+            return False
+        return offset >= start and not data.startswith(SPARED_BTRFS.bytes, _BTRFS_UUID_OFFSET)
 
     def lseek(self, fd, body):
         return struct.pack("Q", os.lseek(fd, *struct.unpack_from("8xQI", body)))
@@ -152,6 +166,17 @@ def hanging(mounted):
         yield
     finally:
         os.kill(daemon, signal.SIGCONT)
+
+
+def reject_writes(source, start):
+    """Fail the writes of a `fuse_mount` from offset `start` on, or none if that is None.
+
+    The metadata of a Btrfs with the UUID `SPARED_BTRFS` is always written.
+    """
+    link = source.with_name(f"{source.name}.rejects")
+    link.unlink(missing_ok=True)
+    if start is not None:
+        link.symlink_to(str(start))
 
 
 if __name__ == "__main__":

@@ -11,11 +11,11 @@ from tests.support.system.process import child, run_tool, tool
 
 
 @contextmanager
-def mergerfs(branch: Path, mounted: Path) -> Iterator[Path]:
+def mergerfs(branch: Path, mounted: Path, *more_options: str) -> Iterator[Path]:
     """Mount a pool of the one directory `branch` at the new directory `mounted`."""
     FUSE.require()
     mounted.mkdir()
-    options = "cache.files=off,minfreespace=0"
+    options = ",".join(["cache.files=off", "minfreespace=0", *more_options])
     with child([tool("mergerfs"), "-f", "-o", options, branch, mounted]) as daemon:
         while not os.path.ismount(mounted):
             assert daemon.running, daemon.output

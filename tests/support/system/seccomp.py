@@ -3,6 +3,7 @@
     python -m tests.support.system.seccomp [--deny=ERRNO:CALL,CALL...] COMMAND...
 
 `--deny=ENOSYS:statx` makes further system calls fail, as they do on an older kernel.
+With `--only=NUMBER,NUMBER...` instead, any other system call kills the process.
 """
 
 import ctypes
@@ -30,7 +31,7 @@ NUMBERS = {
 IO_URING_SETUP = 425  # on all architectures
 
 _LOAD_NUMBER, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
-_ALLOW, _FAIL = 0x7FFF_0000, 0x0005_0000
+_ALLOW, _FAIL, _KILL = 0x7FFF_0000, 0x0005_0000, 0x8000_0000
 _SET_NO_NEW_PRIVS, _SET_SECCOMP, _MODE_FILTER = 38, 22, 2
 
 
@@ -40,12 +41,24 @@ def denying(calls=(), error="EPERM"):
     return (sys.executable, "-I", __file__, *option)
 
 
+def allowing_only(calls):
+    """Return the prefix for a command that is killed by any other system call."""
+    number_of = ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name
+    numbers = [number_of(call.encode()) for call in calls]
+    known = ",".join(str(number) for number in numbers if number >= 0)  # on this architecture
+    return (sys.executable, "-I", __file__, f"--only={known}")
+
+
 def deny(numbers, code):
     """Make these system calls fail in this thread and everything that it starts."""
+    _install(numbers, _FAIL | code, otherwise=_ALLOW)
+
+
+def _install(numbers, action, *, otherwise):
     program = [(_LOAD_NUMBER, 0, 0, 0)]
     for number in numbers:
-        program += (_JUMP_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, _FAIL | code)
-    program.append((_RETURN, 0, 0, _ALLOW))
+        program += (_JUMP_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, action)
+    program.append((_RETURN, 0, 0, otherwise))
     rows = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *row) for row in program))
     header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(rows)))
     prctl = ctypes.CDLL(None, use_errno=True).prctl
@@ -62,5 +75,9 @@ if __name__ == "__main__":
         error, calls = command.pop(0).removeprefix("--deny=").split(":")
         column = MACHINES.index(os.uname().machine)
         deny([NUMBERS[call][column] for call in calls.split(",")], getattr(errno, error))
-    deny([IO_URING_SETUP], errno.EPERM)
+    if command[0].startswith("--only="):
+        allowed = command.pop(0).removeprefix("--only=").split(",")
+        _install(map(int, allowed), _ALLOW, otherwise=_KILL)
+    else:
+        deny([IO_URING_SETUP], errno.EPERM)
     os.execvp(command[0], command)
