@@ -257,7 +257,7 @@ class Simulation:
 
     def check_mirror(self):
         source = f"{self.lab.destination}/"
-        subprocess.run(["rsync", "-aS", "--delete", source, self.mirror], check=True)
+        subprocess.run(["rsync", "-aS", "--delete-after", source, self.mirror], check=True)
         backup = self.random.choice(self.lab.listed())
         copy = self.mirror / backup["name"]
         self.check_restore(copy, self.expected[backup["path"]], good_disks(backup))
