@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ....config.model import Config
+from ....disks.backends.file_checks import require_created
 from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import (
     supports_differencing,
@@ -62,6 +63,8 @@ class TakeSnapshot(SnapshotAction):
 
     def check(self, context: ActionContext, config: Config, images: Mapping[str, Path]) -> None:
         require_snapshot_name(self.snapshot, config)
+        for disk, image in images.items():
+            require_created(image, disk, config)
 
     def outcome(self, response: SnapshotResponse, images: Mapping[str, Path]) -> Outcome:
         outcome = super().outcome(response, images)
