@@ -72,6 +72,7 @@ class SavedConfig:
     config: Config  # the same tables, validated. Its paths and secrets are placeholders.
     left_out: Mapping[KeyPath, object]  # the keys that may not be restored, with their values
     identities: Mapping[str, dict[str, str]]  # by disk, if they are known
+    doubt: str | None = None  # why its access rules may be outdated (see `newest_access`)
 
     @classmethod
     def of(cls, backup: Backup) -> SavedConfig:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyiscsi_target.admin.last_backups.owners import successors_of
+from pyiscsi_target.admin.last_backups.owners import is_of_same_server
 
 
 def backup(path, *, seed="one", host="server", config="/lab.toml"):
@@ -14,7 +14,7 @@ def backup(path, *, seed="one", host="server", config="/lab.toml"):
 
 
 @pytest.mark.parametrize(
-    ("later", "is_successor"),
+    ("later", "is_same"),
     [
         (backup("vault/2"), True),
         (backup("vault/2", seed="another lab's"), False),
@@ -25,7 +25,5 @@ def backup(path, *, seed="one", host="server", config="/lab.toml"):
         (backup("usb/2", config="/twin.toml"), False),
     ],
 )
-def test_successor_has_the_same_disks_and_the_same_machine_or_destination(later, is_successor):
-    first = backup("vault/1")
-    found = [*successors_of(first, [later, first, backup("vault/0")])]
-    assert found == ([later] if is_successor else [])
+def test_one_server_has_the_same_disks_and_the_same_machine_or_destination(later, is_same):
+    assert is_of_same_server(backup("vault/1"), later) is is_same

@@ -2,9 +2,11 @@
 
 import asyncio
 import errno
+import re
 import shlex
 import shutil
-from contextlib import closing
+from contextlib import closing, nullcontext
+from itertools import product
 
 import pytest
 import tomlkit
@@ -22,6 +24,7 @@ from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, run
 from tests.support.storage.bad_sectors import add_bad_sectors
 from tests.support.storage.losses import Loss
+from tests.support.system.failing_calls import failing
 
 SAME_TIME = "--copies", "same-time"
 SECRET = "the-later-secret"
@@ -51,7 +54,8 @@ def target_of(lab):
 
 
 def secrets_of(lab):
-    chaps = tomlkit.parse(lab.config.read_text()).unwrap()["targets"][TARGET].get("chap")
+    (target,) = tomlkit.parse(lab.config.read_text()).unwrap()["targets"].values()
+    chaps = target.get("chap")
     return [(lab.directory / chaps["secret_file"]).read_text()] if chaps else []
 
 
@@ -256,37 +260,152 @@ def break_manifests(monkeypatch, backup, number=errno.EIO):
     add_bad_sectors(monkeypatch, *(backup / name for name in MANIFESTS), number=number)
 
 
-@pytest.mark.slow(after=4)
-@pytest.mark.parametrize("road", ["backup", "destination", "restore", "deleted disk"])
-@pytest.mark.parametrize("number", [errno.EIO, errno.EHOSTDOWN, errno.EACCES])
-def test_recovery_stops_while_a_later_backup_cannot_be_read(lab, monkeypatch, road, number):
+def paste_commands(output, about):
+    """Run the commands in the line that contains `about`."""
+    (line,) = [line for line in output.splitlines() if about in line]
+    commands = re.findall(r"pyiscsi-target ([^`]+)", line)
+    assert commands
+    for command in commands:
+        run(*shlex.split(command))
+
+
+def recover_by(road, lab, first):
+    """Restore the older backup `first`, and return the resulting config's path and the output."""
+    if road.startswith("restore"):
+        assert lab.restored(source=first if road == "restore backup" else None) == lab.backed_up
+        return lab.into / "config.toml", lab.output
+    lab.lose("a", "b")
+    output = lab.recover(folder=first if road == "backup" else None)
+    assert lab.data() == lab.backed_up
+    return lab.config, output
+
+
+@pytest.mark.slow(after=3)
+@pytest.mark.parametrize(
+    ("road", "number"),
+    [
+        ("destination", errno.EACCES),
+        ("restore", errno.EIO),
+        ("backup", errno.EHOSTDOWN),
+        ("destination", errno.EIO),
+        *product(("backup", "restore backup"), (errno.EIO, errno.EACCES)),
+        ("restore backup", errno.EHOSTDOWN),
+        ("restore", errno.EACCES),
+    ],
+)
+def test_unreadable_later_backup_withholds_only_the_access(lab, monkeypatch, road, number):
+    lab.change("a")
     require_secret(lab)
     lab.back_up()
     first, second = lab.backups()
     break_manifests(monkeypatch, second, number)
-    if road == "restore":
-        assert lab.restored(status=1) is None
-    elif road == "deleted disk":
-        run("disk", "detach", "a", "--config", lab.config)
-        run("backups", "restore", lab.config, first, "a", "--alone", status=1)
-    else:
-        lab.lose("a", "b")
-        assert str(second) in lab.recover(folder=first if road == "backup" else None, status=1)
-    assert "a" not in load_config(lab.config).disks or road == "restore"
+    config, output = recover_by(road, lab, first)
+    assert not load_config(config).targets[TARGET].enabled
+    assert str(second) in output
+    for _ in range(2):
+        paste_commands(output, "left disabled")
+        target = load_config(config).targets[TARGET]
+        assert (target.enabled, len(target.chap)) == (True, 1)
 
 
-def test_recovery_stops_until_a_later_backup_without_manifests_is_moved(lab):
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("has_own_map", [False, True])
+def test_deleted_disk_stays_unmapped_beside_an_unreadable_later_backup(
+    lab, monkeypatch, has_own_map
+):
+    if has_own_map:
+        change_target(lab, initiators=[{"name": NODE, "luns": {"0": "b", "5": "a"}}, "*"])
+    for _ in range(2):
+        lab.back_up()
+    *_, intact, broken = lab.backups()
+    break_manifests(monkeypatch, broken)
+    run("disk", "detach", "a", "--config", lab.config)
+    lab.images["a"].unlink()
+    output = run("backups", "restore", lab.config, intact, "a", "--alone")
+    assert lab.data() == lab.backed_up
+    assert "a" not in target_of(lab).disks
+    paste_commands(output, "is not mapped")
+    assert target_of(lab).luns == {0: "a", 1: "b"}
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("road", ["backup", "restore backup"])
+def test_unreadable_middle_backup_withholds_nothing(lab, road):
+    for _ in range(2):
+        lab.back_up()
+    first, middle, _ = lab.backups()
+    for name in MANIFESTS:
+        (middle / name).unlink()
+    config, _ = recover_by(road, lab, first)
+    assert load_config(config).targets[TARGET].enabled
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("road", ["backup", "restore backup"])
+def test_target_that_was_disabled_gets_no_advice_to_enable_it(lab, road):
+    change_target(lab, enabled=False)
+    lab.back_up()
+    second = lab.backups()[1]
+    (lab.destination / "2999-01-01T00-00-00Z").mkdir()
+    assert "left disabled" not in recover_by(road, lab, second)[1]
+
+
+def test_later_backup_with_a_damaged_config_withholds_the_access(lab):
     require_secret(lab)
     lab.back_up()
-    first, second = lab.backups()
-    for name in MANIFESTS:
-        (second / name).unlink()
-    lab.restored(source=first)
-    assert restored_targets(lab) == [False]
-    lab.lose("a", "b")
-    assert str(second) in lab.recover(folder=first, status=1)
-    second.rename(lab.directory / "lost")
-    lab.recover(folder=first)
+    later = Backup.load(lab.backups()[1])
+    rewrite(later, files=later.manifest.files | {CONFIG: "junk"})
+    recover_by("backup", lab, lab.backups()[0])
+    assert not target_of(lab).enabled
+
+
+@pytest.mark.slow(after=3)
+@pytest.mark.parametrize(
+    ("case", "road"),
+    [
+        ("renamed", "backup"),
+        ("other destination", "restore"),
+        ("denied destination", "restore backup"),
+        *product(("renamed", "other destination"), ["restore backup"]),
+        *product(("renamed and unread", "unread elsewhere"), ("backup", "restore backup")),
+        ("denied destination", "backup"),
+    ],
+)
+def test_stranger_is_denied_wherever_the_later_backup_is(lab, tmp_path, monkeypatch, case, road):
+    other = lab.destination if case.startswith("renamed") else tmp_path / "other"
+    run("schedule", "add", lab.config, "other", tmp_path / "other")
+    lab.back_up()
+    older = lab.backups()[-1]
+    require_secret(lab)
+    run("backup", lab.config, other)
+    # Backups within one second get names that are ahead of the clock, so catch up with them.
+    later = max(other.glob("2*")).rename(other / "2999-01-01T00-00-00Z")
+    if case.startswith("renamed"):
+        older = older.rename(older.with_name("before-chap"))
+    if "unread" in case:
+        break_manifests(monkeypatch, later)
+    denial = failing(other, "listdir scandir", number=errno.EACCES)
+    with denial if case == "denied destination" else nullcontext():
+        config, _ = recover_by(road, lab, older)
+    target = load_config(config).targets[TARGET]
+    assert bool(target.chap) is target.enabled is ((case, road) == ("renamed", "backup"))
+
+
+def test_newer_rules_in_another_destination_disable_a_backup_that_was_not_specified(lab, tmp_path):
+    run("schedule", "add", lab.config, "other", tmp_path / "other")
+    lab.back_up()
+    change_target(lab, initiators=[NODE])
+    run("backup", lab.config, tmp_path / "other")
+    for source, is_enabled in (lab.destination, False), (lab.backups()[-1], True):
+        lab.restored(source=source)
+        assert restored_targets(lab) == [is_enabled]
+
+
+def test_renamed_backup_gets_the_keys_of_the_newest_config(lab):
+    store_key(lab, "b", 2)
+    lab.back_up()
+    recover_by("backup", lab, lab.backups()[0].rename(lab.destination / "monday"))
+    assert lab.keys("b") == [2]
 
 
 def test_earlier_backup_that_cannot_be_read_stops_no_recovery(lab, monkeypatch):
@@ -323,9 +442,12 @@ def test_restored_target_is_disabled_if_it_may_have_had_chap_since(lab, monkeypa
     assert lab.restored(*options, source=lab.backups()[0]) == lab.disks
     assert restored_targets(lab) == [later == "no CHAP"]
     if later != "no CHAP":
-        (line,) = [line for line in lab.output.splitlines() if "left disabled" in line]
-        run(*shlex.split(line.partition(": pyiscsi-target ")[2]))
-        assert restored_targets(lab) == [True]
+        monkeypatch.chdir(lab.directory)  # a command without a config would change the lab
+        before = lab.config.read_text(), secrets_of(lab)
+        paste_commands(lab.output, "left disabled")
+        (target,) = load_config(lab.into / "config.toml").targets.values()
+        assert (target.enabled, len(target.chap)) == (True, 1)
+        assert (lab.config.read_text(), secrets_of(lab)) == before
 
 
 @pytest.mark.parametrize("protected", [NODE, f"{NODE}0"])

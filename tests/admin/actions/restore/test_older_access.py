@@ -14,7 +14,7 @@ from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import run
 from tests.support.storage.losses import Loss
-from tests.support.system.failing_calls import REASON, failing
+from tests.support.system.failing_calls import failing
 
 NODE = "iqn.2026-11.lab.example:node1"
 CHAP = {"user": "node", "secret_file": "secret"}
@@ -65,8 +65,9 @@ def test_disk_of_an_older_backup_gets_its_newest_settings(lab):
 
 
 def test_later_backup_without_a_manifest_may_have_newer_access(lab):
-    (lab.destination / "2999-01-01T00-00-00Z" / "config.disks").mkdir(parents=True)
-    assert lab.restored(status=1) is None
+    (lab.destination / "2999-01-01T00-00-00Z").mkdir()
+    assert lab.restored() == lab.disks
+    assert not load_config(lab.into / "config.toml").targets[TARGET].enabled
 
 
 def test_deleted_disk_returns_to_the_luns_that_it_had_while_its_image_was_missing(lab):
@@ -90,7 +91,9 @@ def test_recovery_offers_a_job_only_until_it_has_been_resumed(lab):
     assert not last_recovery(recovered)["jobs"]
 
 
-def test_recovery_stops_if_its_search_has_missed_the_named_backup(lab, monkeypatch):
+def test_recovery_takes_the_newest_rules_even_if_its_search_has_missed_the_named_backup(
+    lab, monkeypatch
+):
     def search(*arguments):
         with failing(old / REMOVING):
             return all_backups(*arguments)
@@ -100,7 +103,8 @@ def test_recovery_stops_if_its_search_has_missed_the_named_backup(lab, monkeypat
     lab.lose("a", "b")
     old, all_backups = lab.backups()[0], catalog.all_backups
     monkeypatch.setattr(catalog, "all_backups", search)
-    assert REASON in lab.recover(folder=old, status=1)
+    lab.recover(folder=old)
+    assert [rule.name for rule in load_config(lab.config).targets[TARGET].initiators] == [NODE]
 
 
 async def test_web_ui_takes_no_newer_config_from_a_backup_that_it_may_not_use(lab, tmp_path):
@@ -117,4 +121,6 @@ async def test_web_ui_takes_no_newer_config_from_a_backup_that_it_may_not_use(la
     async with serving_web_api(directory, server=server, disks={}, targets={}) as page:
         request = {"folder": str(lab.backups()[0])}
         await page.do(await page.preview("restore-server", **request))
-        assert load_config(page.config).disks["a"].write_cache
+        recovered = load_config(page.config)
+        assert recovered.disks["a"].write_cache
+        assert not recovered.targets[TARGET].enabled

@@ -28,6 +28,8 @@ def require_readable(folder: Path, directories: Collection[Path]) -> None:
     needed = [folder] if is_backup(folder) else [folder, *directories]
     denied = [*_unlistable(needed)]
     backups = [] if denied else backups_in(folder)
+    # A later backup that is denied is skipped like a damaged one, unless all of them are.
+    backups = [backup for backup in backups if backup.manifest is not None] or backups
     why = backups[0].why_denied() if backups else None
     if why is not None:
         denied += _unlistable([backups[0].path])
