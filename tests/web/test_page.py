@@ -151,6 +151,9 @@ async def test_a_fault_needs_the_token(idle_server, browser):
         await expect(page.locator(".faults")).to_contain_text("error busy, for 30s")
         await page.get_by_role("button", name="Clear").click()
         await expect(page.locator(".faults li")).to_have_count(0)
+        await go_to(page, "Events")
+        await expect(page.get_by_text("Fault 1 was injected: error busy, for 30s.")).to_be_visible()
+        await go_to(page, "Overview")
         async with page.expect_response("**/api/sessions?") as dropping:
             await page.get_by_label("Fault type").select_option("drop")
             await page.get_by_role("button", name="Inject fault").click()
