@@ -6,6 +6,7 @@ result is read from the drive, without the page cache.
 
 import asyncio
 import os
+import re
 import shlex
 import shutil
 import stat
@@ -17,7 +18,8 @@ import pytest
 
 from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.commands import command
+from pyiscsi_target.storage.open import open_image
+from tests.support.frontends.commands import command, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -215,3 +217,52 @@ async def test_no_data_is_lost_at_any_sync(
                     break
             finally:
                 await lab.stop()
+
+
+async def write_to(image, content, at, data):
+    async with open_image(image, read_only=False) as disk:
+        await disk.write(at, [data])
+    content[at : at + len(data)] = data
+
+
+async def prepare(directory, suffix, action):
+    """Create an image that needs the action. Return the command, the image and its content."""
+    image, child = directory / f"data.{suffix}", directory / f"child.{suffix}"
+    content = bytearray(8 * MIB)
+    await succeeds("disk", "create", image, "--size", "8MiB", "--block-size", "2MiB")
+    for at in (0, 2 * MIB, 4 * MIB):
+        await write_to(image, content, at, b"p" * 8192)
+    if action == "compact":
+        await write_to(image, content, 0, bytes(8192))
+        return ["disk", "compact", image], image, content
+    await succeeds("disk", "create", child, "--parent", image)
+    for at in (4096, 6 * MIB + 512):
+        await write_to(child, content, at, b"c" * 8192)
+    return ["disk", "merge", child], image, content
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("action", ["compact", "merge"])
+@pytest.mark.parametrize("suffix", ["vhd", "vhdx"])
+@pytest.mark.parametrize("kind", FILE_SYSTEMS)
+async def test_image_file_loses_no_data_at_any_sync(tmp_path, kind, suffix, action):
+    with failing_drive(tmp_path, kind) as drive, without_aio():
+        for number in count(1):
+            (directory := drive.mounted / str(number)).mkdir()
+            words, image, content = await prepare(directory, suffix, action)
+            with failing_sync(drive, number, lasts=False) as syncs:
+                result = await command(*words)
+            if result.exit_code:
+                result = await command(*words)
+            if result.exit_code:  # the merge was complete, and the parent has its new identity
+                remedy = re.search(r"pyiscsi-target (disk repair .*)", result.stderr)[1]
+                await command(*shlex.split(remedy))  # it may report the parent's footer copy
+                await succeeds(*words)
+            await write_to(image, content, 6 * MIB + 65536, b"l" * 4096)
+            drive.remount()
+            is_right = await asyncio.to_thread(read_image, image) == content
+            assert is_right, f"other data after sync {number}"
+            shutil.rmtree(directory)
+            if number > len(syncs):
+                break
+    assert number > 2
