@@ -30,6 +30,7 @@ class _Group(Enum):
     SESSIONS = auto()  # what logged-in initiators do, where the order of repeats matters
     SERVER = auto()
     FAILOVERS = auto()
+    STARTS = auto()  # with the crashes before them, so that a crash loop cannot displace its cause
     JOBS = auto()  # the routine work of jobs, but not their failures
 
 
@@ -40,6 +41,8 @@ _GROUPS = {
     "backup_job_finished": _Group.JOBS,
     "failover": _Group.FAILOVERS,
     "takeover": _Group.FAILOVERS,
+    "ready": _Group.STARTS,
+    "unclean_stop": _Group.STARTS,
     "sign_in_error": _Group.ANONYMOUS,
     "reservation_changed": _Group.SESSIONS,
     "registration_left": _Group.SESSIONS,
@@ -50,7 +53,7 @@ _GROUPS = {
     "signed_in": _Group.SERVER,
 }
 # The fields that may differ between the repeats of an event.
-_VARYING = {"time", "peer", "isid", "tsih", "left_out", "last_activity"}
+_VARYING = {"time", "peer", "isid", "tsih", "left_out"}
 _VARYING |= {"number", "count", "first_time"}  # a restored event already has these
 # Events that are logged at every start, and are of no interest after the next start
 _OF_THIS_RUN = {"listening", "web", "metrics", "certificate", "config_warning"}
@@ -80,8 +83,7 @@ class RecentEvents(logging.Handler):
     def restore(self, events: Iterable[Event]) -> None:
         """Insert the events of earlier runs, with their numbers. Call this before any are read.
 
-        Recent events merge with their repeats, so that a crash loop does not displace its own
-        cause.
+        Recent warnings and errors merge with their repeats, because a crash loop logs them anew.
         """
         self.acquire()
         try:
@@ -101,8 +103,7 @@ class RecentEvents(logging.Handler):
         event.pop("number", None)
         retained = self._groups[group]
         is_failure = group is _Group.SERVER and event["level"] not in ("debug", "info")
-        is_restart = name == "ready" and self._follows_crash()
-        can_repeat = group is _Group.ANONYMOUS or is_failure or is_restart
+        can_repeat = group is _Group.ANONYMOUS or is_failure
         key = _identity(event) if can_repeat and merges else number
         if group is not _Group.ANONYMOUS and name not in _OF_THIS_RUN:
             self.last_important = number
@@ -115,12 +116,6 @@ class RecentEvents(logging.Handler):
         retained[key] = {"number": number, **event}
         if len(retained) > EVENTS_MAX:
             del retained[next(iter(retained))]
-
-    def _follows_crash(self) -> bool:
-        """Return whether the server that is starting has reported an unclean stop."""
-        events = reversed(self._groups[_Group.SERVER].values())
-        own = takewhile(lambda event: event["event"] != "ready", events)
-        return any(event["event"] == "unclean_stop" for event in own)
 
     def important(self) -> Iterable[Event]:
         """Return the events for the history, oldest first. Another thread may iterate over them."""

@@ -111,7 +111,7 @@ async def test_a_crash_loop_is_reported_once_and_displaces_nothing(tmp_path):
             events = live.app._events.later_than(0)
             running = (config.server.state_dir / last_run.FILE).read_bytes()
         (config.server.state_dir / last_run.FILE).write_bytes(running)
-    assert [one["count"] for one in events if one["event"] == "unclean_stop"] == [3]
+    assert [one.get("count") for one in events if one["event"] == "unclean_stop"] == [None] * 3
     assert mail.read_text().count("\nCritical: No space.") == 1
     assert mail.read_text().count("\nWarning: The server stopped unexpectedly") == 1
 

@@ -1,13 +1,14 @@
 """The server's recent events, and how a client follows them."""
 
 import logging
+import time
 
 import pytest
 
 from pyiscsi_target.admin.control.requests import EventsRequest
 from pyiscsi_target.admin.monitoring.recent_events import EVENTS_MAX, RecentEvents
 from pyiscsi_target.client import Initiator, Portal, discover
-from pyiscsi_target.log import log_event
+from pyiscsi_target.log import iso_time, log_event
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 
@@ -95,3 +96,24 @@ def test_routine_of_a_job_cannot_displace_crashes_changes_or_its_failures(events
     events.restore(defaults | event for event in kept + [routine] * (EVENTS_MAX + 10))
     names = [event["event"] for event in events.important()]
     assert names == [event["event"] for event in kept + [routine] * EVENTS_MAX]
+
+
+CRASH = {"event": "unclean_stop", "level": "warning"}
+START = {"event": "ready", "level": "info"}
+CAUSE = {"event": "disk_error", "level": "error"}
+
+
+def restore_recent(events, saved):
+    events.restore({"number": 0, "time": iso_time(time.time()), **event} for event in saved)
+
+
+def test_starts_and_crashes_are_never_merged(events):
+    saved = [START, CRASH, START, START, CRASH, START]
+    restore_recent(events, saved)
+    found = [(event["event"], event.get("count")) for event in events.important()]
+    assert found == [(event["event"], None) for event in saved]
+
+
+def test_crash_loop_cannot_displace_its_cause(events):
+    restore_recent(events, [CAUSE, *[CRASH, START] * EVENTS_MAX])
+    assert next(iter(events.important()))["event"] == "disk_error"
