@@ -101,9 +101,12 @@ def _print_destination(destination: DestinationReport, *, is_named: bool) -> Non
     for backup in destination["backups"]:
         for problem in backup["problems"]:
             echo(f"{backup['name']}: {problem}")
-    for kept in (*destination["kept"], *destination["spared"]):
-        names = join_abbreviated(kept["backups"], limit=1)
-        echo(f"{names}: {kept['reason']} {kept['remedy']}")
+    if destination["recovery_advice"]:
+        echo(destination["recovery_advice"])
+    else:
+        for kept in (*destination["kept"], *destination["spared"]):
+            names = join_abbreviated(kept["backups"], limit=1)
+            echo(f"{names}: {kept['reason']} {kept['remedy']}")
     if destination["unavailable"]:
         echo(destination["unavailable"])
     if destination["running"]:

@@ -113,6 +113,7 @@ class DestinationReport(TypedDict):
     """A directory of backups, which are listed newest first.
 
     `running` is true while a backup is being written or verified there.
+    `recovery_advice` takes precedence over the remedies in `kept` and `spared`.
     """
 
     folder: str
@@ -124,6 +125,7 @@ class DestinationReport(TypedDict):
     backups: list[OneBackupReport]
     kept: list[KeptReport]
     spared: list[SparedReport]
+    recovery_advice: str | None
 
 
 class BackupReport(TypedDict):
@@ -162,6 +164,15 @@ def may_await_recovery(config: Config, folder: Path, backups: Sequence[Backup]) 
     if known_destinations(config).get(folder, Results()).times_s:
         return False
     return all(is_removed(image, current) for backup in backups for image in backup.images.values())
+
+
+def _recovery_advice(config: Config | None, backups: Sequence[Backup]) -> str | None:
+    """Return what to do before deleting a destination's `backups`, which may be the only copies."""
+    with suppress(StateError):
+        if config and backups and may_await_recovery(config, backups[0].path.parent, backups):
+            lost = disks_with_lost_identity(config, backups)
+            return None if any(lost & backup.images.keys() for backup in backups) else RESTORE_FIRST
+    return None
 
 
 def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) -> str:
@@ -302,7 +313,8 @@ def spared_space_advice(config: Config, backups: Sequence[Backup]) -> str:
     count = sum(len(report["backups"]) for report in reports)
     which = "1 backup that never expires" if count == 1 else f"{count} backups that never expire"
     texts = [f"{report['reason']} {report['remedy']}" for report in reports]
-    return " ".join([f"Space there is taken by {which}.", *texts])
+    advice = _recovery_advice(config, backups)
+    return " ".join(filter(None, [f"Space there is taken by {which}.", advice, *texts]))
 
 
 def describe_new_backup(new: Backup, *, is_sparse: bool) -> Iterator[str]:
@@ -397,6 +409,7 @@ def _destination(
         "backups": [_backup(backup, chains, groups, names) for backup in backups],
         "kept": kept_backups(config, folder, backups),
         "spared": spared_backups(config, backups),
+        "recovery_advice": _recovery_advice(config, backups),
     }
 
 

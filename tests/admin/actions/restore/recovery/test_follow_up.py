@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import shutil
 
 import pytest
 
+from pyiscsi_target.admin.jobs.backup_report import RESTORE_FIRST, spared_space_advice
 from pyiscsi_target.backup.catalog import moved_destinations
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
@@ -87,12 +89,32 @@ def test_disks_of_a_lost_server_are_not_offered_for_release(tmp_path, loss):
     for one in kept():
         assert "removed" not in one["reason"]
         assert "forget" not in one["remedy"]
+    listed = run("backups", "list", lab.config, lab.destination)
+    assert listed.count(RESTORE_FIRST) == 1
+    assert "Retention" not in listed
     forget = ("backups", "forget", lab.config, lab.destination, "--disk", "a", "--dry-run")
     assert "restore that server first" in run(*forget)
     if "new disk" in loss:
         lab.back_up()
         assert ["delete" in entry["remedy"] for entry in kept()] == [True, True]
         assert "restore that server first" not in run(*forget)
+        assert RESTORE_FIRST not in run("backups", "list", lab.config, lab.destination)
+
+
+def test_full_destination_of_a_lost_server_advises_a_restore_before_a_deletion(tmp_path):
+    lab = Loss(tmp_path)
+    lab.lose("a", "b")
+    advice = spared_space_advice(load_config(lab.config), backups_in(lab.destination))
+    assert advice.index(RESTORE_FIRST) < advice.index("backups delete")
+
+
+def test_server_that_has_lost_only_its_state_is_not_advised_to_restore_another(tmp_path):
+    lab = Loss(tmp_path)
+    lab.back_up()
+    shutil.rmtree(lab.state_dir)
+    listed = run("backups", "list", lab.config, lab.destination)
+    assert "an identity that it may have lost" in listed
+    assert RESTORE_FIRST not in listed
 
 
 @pytest.mark.slow
