@@ -14,6 +14,7 @@ from ..admin.actions.context import ActionContext
 from ..admin.control.applied_config import running_config
 from ..admin.handlers.connect_commands import suggested_chap
 from ..admin.hosting.web_secrets.password import PasswordHash, PasswordStore, require_acceptable
+from ..config.model import ChapConfig
 from ..config.values import read_secret
 from ..log import iso_time, log_event
 from ..server.local_addresses import in_container
@@ -83,10 +84,11 @@ class SecretRequest(BaseModel):
 
 
 class SecretReport(TypedDict):
-    """The CHAP credentials that a target's connection commands use."""
+    """The CHAP credentials that a target's connection commands use, and all of its `secrets`."""
 
     user: str
     secret: str
+    secrets: list[dict[str, str | None]]
 
 
 class _Account:
@@ -186,7 +188,7 @@ def sign_in_routes(store: PasswordStore, context: ActionContext) -> APIRouter:
 
     @router.post(f"{ACCOUNT}/chap-secret")
     async def show_chap_secret(given: SecretRequest, request: Request) -> SecretReport:
-        """Get a target's newest CHAP secret. This needs the password, and HTTPS or loopback."""
+        """Get a target's newest CHAP secrets. This needs the password, and HTTPS or loopback."""
         _require_secure(request)
         await account.verify(request, given.password, given.device)
         report = await read_in_thread(lambda: _chap_secret(context, given.target))
@@ -208,6 +210,12 @@ def _chap_secret(context: ActionContext, name: str) -> SecretReport:
     target = running_config(context.file, context.web_state_dir).targets.get(name)
     if target is None or (chap := suggested_chap(target)[1]) is None:
         raise ExpectedError(f'target "{name}" does not exist or has no CHAP secret')
+    owners = [(None, target.chap), *((str(rule), rule.chap) for rule in target.initiators)]
+    secrets = [{"initiator": name, **_credentials(chaps[-1])} for name, chaps in owners if chaps]
+    return {"user": chap.user, "secret": _credentials(chap)["secret"], "secrets": secrets}
+
+
+def _credentials(chap: ChapConfig) -> dict[str, str]:
     try:
         return {"user": chap.user, "secret": read_secret(chap.secret.path).decode()}
     except UnicodeError:

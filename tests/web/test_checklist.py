@@ -7,8 +7,10 @@ import pytest
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.browser import complete, expect, open_page, press
-from tests.support.frontends.first_run import submit
+from tests.support.frontends.browser import complete, expect, go_to, open_page, press
+from tests.support.frontends.commands import succeeds
+from tests.support.frontends.first_run import set_password, submit
+from tests.support.frontends.https import PASSWORD
 from tests.support.servers.server import TARGET, serving
 from tests.support.storage.losses import EmptySetup
 
@@ -85,3 +87,48 @@ async def test_node_that_has_not_connected_is_named(tmp_path, browser):
             async with Session.connect(portal, TARGET, Initiator(third)):
                 await expect(step).to_have_class("done")
                 await expect(step).not_to_contain_text("Waiting")
+
+
+@pytest.mark.exhaustive
+async def test_secrets_of_all_nodes_complete_the_step_and_are_shown_by_name(tmp_path, browser):
+    async with empty_server(tmp_path, browser) as (_, page):
+        await page.goto((await succeeds("web", tmp_path / "config.toml", "--setup")).stdout.strip())
+        await set_password(page)
+        await submit(page, "Create target", {"Name": TARGET})
+        await submit(page, "Allow nodes", {"IQN": f"{NODE}\n{NODE.replace('node1', 'node2')}"})
+        await expect(page.locator(".setup")).to_contain_text("Allowed: node1 and node2")
+        step = page.locator(".setup > li", has_text="Enable CHAP")
+        for node in ("node1", "node2"):
+            await expect(step).not_to_have_class("done")
+            await go_to(page, "Targets", "disks")
+            row = page.get_by_role("row").filter(has_text=node)
+            await press(row, "Secret")
+            await complete(page, {"secret": f"secret-of-{node}"})
+            await expect(row).to_contain_text("Its own")
+            await go_to(page, "Overview")
+        await expect(step).to_have_class("done")
+        # A change hides the secrets again, so wait until the page has seen the last one.
+        await go_to(page, "Events")
+        await expect(page.get_by_text("config_changed")).to_have_count(4)
+        await go_to(page, "Overview")
+        await press(page, "Show secret")
+        await page.get_by_label("Administrator password").fill(PASSWORD)
+        await press(page, "Show secret")
+        commands = page.locator(".connect")
+        for node in ("node1", "node2"):
+            await expect(commands).to_contain_text(f'{node}, user "initiator"secret-of-{node}')
+        await expect(commands).to_contain_text("-ChapSecret SECRET")
+
+
+@pytest.mark.exhaustive
+async def test_disabled_target_is_reported_and_can_be_enabled(tmp_path, browser):
+    async with empty_server(tmp_path, browser) as (_, page):
+        await submit(page, "Create target", {"Name": TARGET})
+        step = page.locator(".setup > li").first
+        await expect(step).to_have_class("done")
+        await succeeds("target", "disable", TARGET, "--config", tmp_path / "config.toml")
+        await expect(step).to_contain_text("is disabled")
+        await expect(step).to_have_class("next")
+        await press(step, "Enable")
+        await complete(page)
+        await expect(step).to_have_class("done")

@@ -293,10 +293,25 @@ async def test_chap_secret_is_shown_again_only_for_the_password_over_https(page)
     for _ in range(2):
         new = (await page.do(await page.preview("password")))["password"]
     expected = {"user": new["user"], "secret": new["secret"]}
+    expected["secrets"] = [{"initiator": None, **expected}]
     assert await remote(page, path, request, token) == (200, expected)
     assert (await remote(page, path, {**request, "password": OTHER}, token))[0] == 403
     assert (await remote(page, path, request, token, scheme="http"))[0] == 403
     assert (await remote(page, path, request, TOKEN))[0] == 401
+
+
+async def test_each_nodes_own_chap_secret_is_shown_with_its_name(page):
+    token, target = (await set_up(page))["token"], next(iter(load_config(page.config).targets))
+    expected = []
+    for user in ("node1", "node2"):
+        node, secret = f"iqn.2026-11.lab.example:{user}", f"secret-of-{user}"
+        await page.do(await page.preview("allow", target=target, initiators=[node]))
+        own = {"initiator": node, "chap_user": user, "chap_secret": secret}
+        await page.do(await page.preview("change-target", name=target, **own))
+        expected.append({"initiator": node, "user": user, "secret": secret})
+    request = {"target": target, "password": PASSWORD}
+    _, report = await remote(page, f"{ACCOUNT}/chap-secret", request, token)
+    assert report == {"user": "node1", "secret": "secret-of-node1", "secrets": expected}
 
 
 @pytest.mark.slow

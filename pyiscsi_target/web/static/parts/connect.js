@@ -21,7 +21,7 @@ const SYSTEMS = {
 const LIKELY = ["windows", "linux"]; // for initiators whose operating system is unknown
 
 let selected = "Windows";
-let revealing = null; // the `key` of the commands whose secret was requested, and later the `secret`
+let revealing = null; // the `key` of the commands whose secret was requested, and later the `secrets`
 addEventListener("hashchange", () => { revealing = null; });
 
 // Whether an initiator can log in to the target.
@@ -29,10 +29,10 @@ export function isUsable(target) {
   return Boolean(target?.enabled && target.initiators?.length);
 }
 
-// `secret`: a CHAP secret to insert into the commands.
+// `secret`: a CHAP secret to insert into the commands. A node's own is never inserted, because it would fail on the others.
 export function connectCommands(status, target, { secret: given } = {}) {
   const key = `${target} ${configVersion(status)}`;
-  const secret = given ?? (revealing?.key === key ? revealing.secret : undefined);
+  const secret = given ?? (revealing?.key === key ? revealing.secrets?.find(({ initiator }) => !initiator)?.secret : undefined);
   const { value, error, isOutdated } = resource(`api/connect?${new URLSearchParams({ target, host: location.hostname })}`, configVersion(status));
   // Commands from before a change, such as enabling CHAP, would be copied and then fail.
   if (isOutdated) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
@@ -47,12 +47,13 @@ export function connectCommands(status, target, { secret: given } = {}) {
     !given && value.secret_note && revealSecret(target, key));
 }
 
-// Show the CHAP secret again, after asking for the administrator password.
+// Show the CHAP secrets again, after asking for the administrator password.
 function revealSecret(target, key) {
   if (!(account?.is_signed_in && account.is_secure)) return null;
   const button = (text, next) => h("button", { type: "button", onclick: () => { revealing = next; redraw(); } }, text);
   if (revealing?.key !== key) return h("div.tools", button("Show secret", { key }));
-  if (revealing.secret) return [h("p.soft", `CHAP secret of user "${revealing.user}"`), lines(revealing.secret), h("div.tools", button("Hide secret", null))];
+  const drawSecret = ({ initiator, user, secret }) => [h("p.soft", `CHAP secret of ${initiator ? nameOf(initiator) : "the target"}, user "${user}"`), lines(secret)];
+  if (revealing.secrets) return [revealing.secrets.map(drawSecret), h("div.tools", button("Hide secret", null))];
   const submit = async ({ password }) => {
     revealing = { key, ...await sendPassword("api/account/chap-secret", { target, password }) };
   };
