@@ -18,6 +18,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 DISKS = {"data": {"path": "data.img", "size": "8 MiB"}}
 NEW_PASSWORD = "another long password"
+RECORD_HEALTH = """() => {
+  const health = document.querySelector(".health");
+  window.states = [];
+  new MutationObserver(() => states.push(health.textContent))
+    .observe(health, { subtree: true, childList: true, characterData: true });
+}"""
 
 
 async def fill(page, button, **fields):
@@ -78,6 +84,7 @@ async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_pat
             fields = dict.fromkeys(("New_password", "Confirm_password"), NEW_PASSWORD)
             for label, text in {"Current_password": PASSWORD, **fields}.items():
                 await page.get_by_label(label.replace("_", " ")).fill(text)
+            await other.evaluate(RECORD_HEALTH)
             methods = []
             page.on("request", lambda request: methods.append(request.method))
             button = page.get_by_role("button", name="Change password")
@@ -86,6 +93,7 @@ async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_pat
             assert methods.count("POST") == 1
             assert not await accessibility_violations(page)
             await expect(other.locator("h1")).to_have_text("Sign in")
+            assert "Server not responding" not in await other.evaluate("states")
             await go_to(tab, "Disks")
 
             await press(page, "Sign out")

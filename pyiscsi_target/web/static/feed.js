@@ -141,6 +141,8 @@ export async function follow(onEvent) {
         silence = setTimeout(() => abort.abort(), SILENCE_MS);
         onEvent(event, value);
       }
+      // The server also ends the stream when its sign-in ends, as after a change of the password.
+      if (response.ok && hasSignIn()) isLost = (await send("GET", "api/sign-in").catch(() => null))?.is_signed_in ?? true;
     } catch (error) {
       isLost = error instanceof Unreachable;
       if (!isLost) reportError(error);
