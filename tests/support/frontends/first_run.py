@@ -106,7 +106,7 @@ async def restore_data_disk(page):
     await press(dialog, "Continue")
     await press(dialog, "Restore alone")
     await expect(dialog.get_by_role("heading", name='Restore disk "data" from')).to_be_visible()
-    await confirm(page, {})
+    await confirm(page)
 
 
 async def take_snapshot(page):

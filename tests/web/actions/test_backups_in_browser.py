@@ -79,7 +79,6 @@ async def test_restore_selects_the_whole_group_and_refuses_a_part_of_it(lab, bro
         await press(dialog, "Restore together")
         title = re.compile(r'^Restore disks "log" and "data" from the backup of [\d-]+ [\d:]+ UTC')
         await expect(dialog.get_by_role("heading")).to_have_text(title)
-        await press(dialog, "Continue")
         await press(dialog, "Restore")
         await expect(dialog).to_contain_text("Restored 2 disks from")
 
@@ -99,7 +98,7 @@ async def test_restore_selects_a_deleted_disk_and_asks_about_the_rest_of_its_gro
         choices = ["Create a snapshot", "Restore together", "Restore alone"]
         await expect(dialog.locator(".remedy button")).to_have_text(choices)
         await press(dialog, "Restore together")
-        await complete(page, {})
+        await complete(page)
     assert [*load_config(lab.config).disks] == ["data", "log"]
 
 
@@ -209,7 +208,6 @@ async def test_restore_that_finds_damage_offers_the_other_choices(lab, browser, 
         await expect(dialog).not_to_contain_text("pyiscsi-target backups")
         assert not await accessibility_violations(page)
         await press(dialog, labels[choice])
-        await press(dialog, "Continue")
         await press(dialog, "Restore")
         await expect(dialog).to_contain_text('Restored disk "data"')
     restored = (lab.directory / "data.img").read_bytes()

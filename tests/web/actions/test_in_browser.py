@@ -170,6 +170,8 @@ async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path
                 await press(snapshots, button)
                 if button == "Restore":
                     await press(page.get_by_role("dialog"), "Restore alone")
+                    title = page.get_by_role("dialog").get_by_role("heading")
+                    await expect(title).to_contain_text('Restore disk "logs" from snapshot')
                 await complete(page, fields)
             await expect(snapshots).to_contain_text("This disk has no snapshots.")
             restored = [one["disks"] for one in events(server.process, "snapshot_restored")]

@@ -19,9 +19,8 @@ async def test_lost_image_is_restored_from_its_alert(tmp_path, browser):
     async with new_server(lab, browser) as page:
         await press(page, "Restore")
         dialog = page.get_by_role("dialog")
-        await press(dialog, "Continue")
         await expect(dialog.get_by_role("alert")).to_contain_text('Restoring disk "b" too discards')
         await press(dialog, "Restore together")
-        await complete(page, {})
+        await complete(page)
         await expect(page.get_by_role("button", name="Restore", exact=True)).to_be_hidden()
     assert (lab.directory / "a.img").read_bytes() == lab.disks["a"]

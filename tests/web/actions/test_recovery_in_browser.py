@@ -102,6 +102,8 @@ async def test_button_in_the_row_of_a_backup_recovers_an_empty_server(tmp_path, 
     lose(lab, "a", "b")
     async with new_server(lab, browser) as page:
         await go_to(page, "Backups")
+        await expect(page.get_by_text("restore that server first")).to_have_count(1)
+        await expect(page.get_by_text("retention")).to_have_count(0)
         row = page.get_by_role("row").filter(has_text="Complete")
         await row.get_by_role("button", name="More actions").click()
         await expect(row.get_by_role("menuitem", name="Restore only disks")).to_be_visible()
@@ -163,7 +165,7 @@ async def test_recovery_that_finds_damage_continues_with_the_older_backup(
         await expect(dialog.get_by_role("checkbox", name="later")).to_be_checked()
         await press(dialog, "Continue")
         await press(dialog, "Restore alone")
-        await complete(page, {})
+        await complete(page)
     assert await asyncio.to_thread(lab.data) == {**lab.backed_up, "later": NEW * 2048}
 
 

@@ -111,11 +111,12 @@ export const BACKUP_CHOICES = {
     none: "This backup has no readable disks.",
   }),
 
-  "original or copy": () => ({
+  "original or copy": ({ disk }) => ({
+    onRequest: Boolean(disk), // only a remedy has a `disk`, and it has already made this choice
     options: [["", "The original disk"], ["true", "A copy, as a new disk"]],
     hint: "The original is overwritten, or added again if it was deleted. A copy has a new WWN and is not mapped.",
   }),
-  "restored name": () => ({ hint: "For a copy, or for a deleted disk whose name another disk has taken." }),
+  "restored name": ({ disk, as_copy: isCopy }) => ({ onRequest: Boolean(disk) && !isCopy, hint: "For a copy, or for a deleted disk whose name another disk has taken." }),
 
   "if damaged": ({ disks = [] }) => disks.some(({ damaged }) => damaged) && {
     label: "Restore what remains of a damaged copy",

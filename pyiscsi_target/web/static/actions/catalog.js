@@ -34,7 +34,8 @@ export function remedyForms(remedies = []) {
 }
 
 // A form has no fields for what its remedy specifies, so the title of a restore must show that.
-function restoreTitle(action, { disk, folder, as_copy: isCopy } = {}) {
+function restoreTitle(action, { disk, folder, snapshot, as_copy: isCopy } = {}) {
+  if (action === "restore" && disk && snapshot) return `Restore ${describeDisks([disk].flat())} from snapshot "${snapshot}"`;
   if (action !== "restore-disk" || !disk || !folder) return null;
   const backup = folder.split(/[\\/]/).at(-1);
   return localBackupNames(`Restore ${isCopy ? "a copy of " : ""}${describeDisks([disk].flat())} from ${backup}`);

@@ -443,7 +443,7 @@ const STEPS = {
           h("input", { type: "checkbox", checked: isPreviewForced, "aria-disabled": isBusy && "true", onclick: ignoreIfBusy, onchange: force }),
           isRestore(form) ? "Restore anyway" : "Continue anyway"),
         h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
-        fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, fields[0].onRequest ? "Options" : "Back"),
+        fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, form.action === "restore-server" ? "Options" : "Back"),
         cancel()),
     ];
   },
