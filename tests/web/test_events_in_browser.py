@@ -1,6 +1,8 @@
 """What Chromium shows of reservation changes, failovers and deliveries, on a real server."""
 
 import asyncio
+import re
+from dataclasses import replace
 
 import pytest
 
@@ -8,6 +10,9 @@ from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_
 from pyiscsi_target.admin.monitoring.history.files import write_records
 from pyiscsi_target.admin.monitoring.recorder import EVENTS_FILE
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
+from tests.admin.monitoring.test_failover_restarts import NEW, OLD, running
+from tests.admin.monitoring.test_failover_restarts import SETUP as CLUSTER_SETUP
+from tests.admin.monitoring.test_failover_restarts import TYPE as CLUSTER_TYPE
 from tests.support.frontends.browser import expect, go_to, layout_problems, open_page, press
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.recipients import receiving
@@ -90,6 +95,60 @@ async def test_failover_of_unknown_time_has_no_figure(tmp_path, browser):
             await expect(shown.locator("summary")).to_contain_text("time unknown")
             await expect(shown).to_contain_text("when node1 no longer had the disk")
             assert await layout_problems(page) == []
+
+
+async def test_failover_of_an_idle_disk_after_a_restart_names_that_cause(tmp_path, browser):
+    async with running(tmp_path) as lab:
+        await lab.start_cluster()
+        await lab.until_saved("disk_user")
+        await lab.stop(kills=True)
+    with serving(replace(CLUSTER_SETUP, server=SETUP.server), tmp_path) as server:
+        portal = Portal(*server.address)
+        async with (
+            Session.connect(portal, TARGET, OLD),
+            Session.connect(portal, TARGET, NEW) as new,
+            open_page(browser, admin_url(server, tmp_path)) as page,
+        ):
+            await new.ready(0)
+            await Reservations(new, 0).preempt(2, 1, CLUSTER_TYPE)
+            await new.write(0, 0, bytes(512))
+            cause = "had not written since the server restarted"
+            await expect(page.locator(".basis")).to_contain_text(cause)
+
+
+async def test_search_outlasts_a_change_of_the_level(tmp_path, browser):
+    with serving(SETUP, tmp_path) as server:
+        for _ in range(5):
+            async with Session.connect(Portal(*server.address), TARGET, Initiator(NAMES[0])):
+                pass
+        async with open_page(browser, admin_url(server, tmp_path)) as page:
+            await go_to(page, "Events")
+            search = page.get_by_label("Search events")
+            await search.fill("no such words")
+            await press(page, "Warnings and errors")
+            await expect(page.get_by_text("No warnings or errors")).to_be_visible()
+            await expect(search).to_have_value("no such words")
+            session = await Session.connect(Portal(*server.address), TARGET, Initiator(NAMES[0]))
+            session.drop()
+            await session.close()
+            await expect(page.get_by_text(re.compile("0 of [1-8] match"))).to_be_visible()
+            await search.clear()
+            await expect(page.locator("tbody")).to_contain_text("without logging out")
+            await expect(search).to_be_focused()
+
+
+async def test_events_of_another_day_have_their_date_on_a_phone(tmp_path, browser):
+    (tmp_path / "state").mkdir(mode=0o700)
+    event = {"number": 1, "time": "2026-03-04T05:06:07.000Z", "level": "info", "event": "stopped"}
+    write_records(tmp_path / "state" / EVENTS_FILE, [("event", event)])
+    options = {"viewport": {"width": 390, "height": 800}, "timezone_id": "UTC"}
+    with serving(SETUP, tmp_path) as server:
+        async with open_page(browser, admin_url(server, tmp_path), **options) as page:
+            for view in ("Overview", "Events"):
+                await go_to(page, view)
+                oldest = page.locator("main time").last
+                await expect(oldest).to_have_text("2026-03-04 05:06:07", use_inner_text=True)
+                assert await layout_problems(page) == []
 
 
 async def test_successful_test_of_a_failed_webhook_shows_as_delivered(tmp_path, browser):

@@ -61,6 +61,11 @@ export function day(time) {
   return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
 }
 
+// The time of day, preceded by the date unless that is today.
+export function clockWithDay(time, separator = " ") {
+  return day(time) === day(Date.now()) ? clock(time) : day(time) + separator + clock(time);
+}
+
 export function dateTime(time) {
   return `${day(time)} ${clock(time)} ${zone(time)}`;
 }

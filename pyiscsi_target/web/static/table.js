@@ -18,16 +18,17 @@ const states = new Map(); // by table ID
 //
 // `key` returns a row's identity, and `search` the texts that the search box matches.
 export function table(id, columns, rows, { key = (row) => row.name, search, searchLabel, empty, pageRows = PAGE_ROWS } = {}) {
-  if (!rows.length) return h("p.soft", empty);
   if (!states.has(id)) states.set(id, { sortedBy: null, order: new Map(), sortedAt: 0, query: "", page: 0 });
   const state = states.get(id);
-  const hasSearch = Boolean(search) && rows.length >= SEARCH_FROM;
-  const query = hasSearch ? state.query.trim().toLowerCase() : "";
+  state.hasSearch ||= Boolean(search) && rows.length >= SEARCH_FROM; // the box stays if a filter leaves fewer rows
+  if (!rows.length && !state.hasSearch) return h("p.soft", empty);
+  const query = state.query.trim().toLowerCase();
   const found = sorted(state, columns, rows, key).filter((row) => !query || hasAllWords(search(row), query));
   state.page = Math.max(0, Math.min(state.page, Math.ceil(found.length / pageRows) - 1));
   const first = state.page * pageRows;
   return h("div.table", { key: id },
-    hasSearch && searchBox(state, searchLabel, query && `${found.length} of ${rows.length} match`),
+    state.hasSearch && searchBox(state, searchLabel, query && `${found.length} of ${rows.length} match`),
+    !rows.length && h("p.soft", empty),
     found.length > 0 && h("table", { key: "rows" },
       h("thead", h("tr", columns.map((column) => heading(state, column)))),
       h("tbody", found.slice(first, first + pageRows).map((row) => h("tr", { key: key(row) },
@@ -64,7 +65,7 @@ function heading(state, { title, style, sort, isTitleHidden }) {
 
 function sorted(state, columns, rows, key) {
   const value = columns.find(({ title }) => title === state.sortedBy)?.sort;
-  if (!value) return rows;
+  if (!value || !rows.length) return rows;
   if (performance.now() - state.sortedAt > RESORT_MS) {
     const pairs = rows.map((row) => [key(row), value(row)]);
     const isText = typeof pairs[0][1] === "string";

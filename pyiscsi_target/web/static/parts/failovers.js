@@ -1,7 +1,7 @@
 // The latest failover of each disk, a selector for earlier ones, and "Save as HTML".
 
 import { draw, h, redraw } from "../dom.js";
-import { clock, day, zone } from "../format.js";
+import { clock, clockWithDay, day, zone } from "../format.js";
 import { nameOf } from "../names.js";
 import { panel } from "../widgets.js";
 import { drawTimeline, headlineOf, isInProgress, startOf } from "./timeline.js";
@@ -69,7 +69,7 @@ export function drawFailovers({ status, disks: byName, now }) {
         h("summary",
           h("h3", last.disk),
           h("span", `${nameOf(shown.from)} → ${nameOf(shown.to)}`),
-          h("span.soft", when(shown, now)),
+          h("span.soft", clockWithDay(startOf(shown))),
           h("b.last", outcomeOf(shown, now))),
         drawTimeline(shown, now),
         h("div.tools",
@@ -89,13 +89,7 @@ function choice(all, shown, now) {
     redraw();
   };
   return h("label", "Failover: ", h("select", { onchange }, all.map((one, index) =>
-    h("option", { selected: one === shown },
-      `${index === 0 ? "Latest, " : ""}${when(one, now)}, ${outcomeOf(one, now)}`))));
-}
-
-function when(failover, now) {
-  const start = startOf(failover);
-  return day(start) === day(now) ? clock(start) : `${day(start)} ${clock(start)}`;
+    h("option", { selected: one === shown }, `${index === 0 ? "Latest, " : ""}${clockWithDay(startOf(one))}, ${outcomeOf(one, now)}`))));
 }
 
 // Download the timeline as a self-contained HTML file.

@@ -1,7 +1,7 @@
 // The Events view: the server's recent log, as sentences.
 
 import { h, redraw } from "../dom.js";
-import { clock, day } from "../format.js";
+import { clock, clockWithDay, day } from "../format.js";
 import { describe, originOf, withoutRestatements } from "../parts/event_text.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
@@ -14,7 +14,7 @@ const SYNONYMS = { takeover: "failover", failover: "failed over", preempt: "pree
 // The fields that a sentence may reword or shorten
 const SEARCHED = ["event", "action", "initiator", "initiators", "by", "removed", "holder", "from", "to", "target"];
 const COLUMNS = [
-  { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
+  { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} ${clock(time)}`), h("span.narrow", clockWithDay(time, "\n"))) },
   { title: "Level", style: "wide slim", cell: (event) => badge(...badgeOf(event)) },
   { title: "Message", cell: (event) => [h("span", { class: `level-${levelOf(event)}` }, withCode(describe(event))), event.origin && h("div.soft", originOf(event))] },
   { title: "Event", style: "wider", cell: ({ event }) => h("code.soft", event) },
@@ -50,6 +50,6 @@ export function eventsView({ status }) {
 export function eventList(events) {
   if (!events.length) return h("p.soft", "No events.");
   return h("ol.events", events.map((event) => h("li", { key: event.number },
-    h("time", { datetime: event.time }, clock(event.time)),
+    h("time", { datetime: event.time }, clockWithDay(event.time, "\n")),
     h("span", { class: `level-${levelOf(event)}` }, wrappable(withCode(describe(event)))))).reverse());
 }
