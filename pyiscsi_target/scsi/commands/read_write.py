@@ -1,7 +1,7 @@
 """READ and WRITE (SBC-4 clause 5), and helpers for all commands that address logical blocks.
 
 A store offers each operation twice: `read_now` and `write_now` either complete without blocking or
-do nothing, and `read` and `write` are coroutines. The handlers try the former first. They return a
+decline, and `read` and `write` are coroutines. The handlers try the former first. They return a
 coroutine only if the store would block or a range lock conflicts.
 """
 
