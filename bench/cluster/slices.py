@@ -1,15 +1,15 @@
 """Control groups with CPU weights, like those that systemd creates for services and machines."""
 
-import os
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from select import select
 from tempfile import mkdtemp
 
 DEFAULT_WEIGHT = 100
 
 _MOUNT = Path("/sys/fs/cgroup")
+_EXIT_TIMEOUT_S = 30
 _SHARES_PER_WEIGHT = 1024 / DEFAULT_WEIGHT  # as systemd converts them for version 1
 
 
@@ -25,12 +25,13 @@ def top_level_group(weight: int = DEFAULT_WEIGHT) -> Iterator[list[str]]:
             (group / "cpu.shares").write_text(str(round(weight * _SHARES_PER_WEIGHT)))
         yield ["sh", "-ec", 'echo $$ >"$0"; exec "$@"', str(group / "cgroup.procs")]
     finally:
-        while members := (group / "cgroup.procs").read_text().split():
-            _wait_for_exit(int(members[0]))  # the web process exits just after its server
+        _wait_until_empty(group)  # the web process exits just after its server
         group.rmdir()
 
 
-def _wait_for_exit(pid: int) -> None:
-    with suppress(ProcessLookupError), open(os.pidfd_open(pid), "rb", buffering=0) as process:
-        if not select([process], [], [], 30)[0]:
-            raise TimeoutError(f"process {pid} is still in the benchmark's control group")
+def _wait_until_empty(group: Path) -> None:
+    deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
+    while members := (group / "cgroup.procs").read_text().split():
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"process {members[0]} is still in the control group {group}")
+        time.sleep(0.01)
