@@ -72,6 +72,7 @@ NAMES = (*(workload.name for workload in WORKLOADS), *aged_disk.ROUTES, *MEASURE
 # What a complete run measures for RESULTS.md. Everything else runs only on request.
 PUBLISHED = (
     *("log", "checkpoint", "oltp", "miss-q32", "busy-log", "copy"),
+    *("copied-write", "copied-oltp", "threads-copied-write", "threads-copied-oltp"),
     *("commits-checkpoint-1", "commits-checkpoint-2", "commits-scan-1", "commits-scan-2"),
     *("commits-cached-scan-2", "commits-copy-1", "commits-copy-2", "commits-one-disk-copy-2"),
     *("commits-threads-copy-2", "commits-threads-one-disk-copy-2"),
@@ -90,7 +91,7 @@ PUBLISHED = (
     *aged_disk.ROUTES,
 )
 ROUNDS, SECONDS = 5, 2.0  # the least for a published ratio
-CACHED_SETUP_S, CACHED_RESET_S = 15, 1.0  # for the estimate
+CACHED_SETUP_S, CACHED_RESET_S = 15, 3.0  # for the estimate
 # Results are combined in one file only if these properties of their runs are equal.
 SAME_SYSTEM = ("processor", "memory", "system", "file system", "reference", "pinned to CPUs")
 

@@ -13,9 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from bench.page_cache import fill_cache
 from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
+from tests.support.storage.cold_file import evict
 from tests.support.storage.images import GIB, MIB
 from tests.support.system.capabilities import WRITABLE_RUN
 from tests.support.system.process import run_tool, tool
@@ -39,7 +41,7 @@ class TargetUnderTest:
     source: Path = ROOT  # the checkout that the server runs from
     prefix: tuple[str, ...] = ()  # goes before the server's command
     directory: Path = Path()  # for temporary images
-    _evicted: set[Path] = field(default_factory=set, init=False, compare=False)
+    _evicted: set[int] = field(default_factory=set, init=False, compare=False)
 
     @property
     def pid(self) -> int:
@@ -49,20 +51,18 @@ class TargetUnderTest:
         return self.server.url(self.first_lun + disk)
 
     def warm_cache(self, disk: int = 0) -> None:
-        """Write back dirty pages, and read all of a disk into the page cache.
+        """Write back dirty pages, and have the server read all of a disk into the page cache.
 
         Otherwise the storage below is measured, and large reads appear half as fast. Each image
-        is evicted once beforehand, because the speed of cached writes can differ by a factor of
-        two with the program that filled the cache, probably because of its folio sizes.
+        is evicted once beforehand, so that the program that wrote it has no influence.
         """
-        for number, image in enumerate(self.images):
+        for image in self.images:
             with image.open("rb") as file:
                 os.fsync(file.fileno())
-                if number == disk and image not in self._evicted:
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-                    self._evicted.add(image)
-                while number == disk and file.read(8 * MIB):
-                    pass
+        if disk not in self._evicted:
+            evict(self.images[disk])
+            self._evicted.add(disk)
+        fill_cache(self.url(disk))
 
 
 def filled_image(path: Path, size_bytes: int = IMAGE_BYTES) -> Path:

@@ -224,6 +224,8 @@ class ClusterBenchmark:
         if workload.preparation:
             self._generator.run(disk, workload.preparation, MARGIN_S)
         disk.prepare(workload.disk)
+        if workload.disk is Disk.COPIED:
+            self._generator.copy_to(disk, workload.storage.image_bytes)
         if disk.log:
             disk.log.prepare(Disk.UNCACHED)
         seconds = self.options.duration_s * workload.duration_factor

@@ -13,14 +13,16 @@ import pytest
 
 from bench.clients import MARGIN_S
 from bench.cluster.emulated_drive import count_flushes
-from bench.cluster.storage import ORIGINAL, set_cached
-from bench.cluster.workloads import LOG_BYTES, Disk, Route, Storage
+from bench.cluster.storage import ORIGINAL
+from bench.cluster.workloads import COPY_ARGUMENTS, LOG_BYTES, Disk, Route, Storage
+from bench.page_cache import fill_cache
 from bench.sampling import Sample
 from bench.targets import pinned
 from pyiscsi_target.admin.control import ask
 from scripts.deletion import temporary_directory
 from tests.support.servers.server import TARGET, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
+from tests.support.storage.cold_file import evict
 from tests.support.storage.images import MIB, sparse_image
 from tests.support.system.meter import Meter
 from tests.support.system.process import run_tool
@@ -42,9 +44,11 @@ class ServedDisk:
     log: ServedDisk | None = None  # a disk of the server, for commits during the load
 
     def prepare(self, state: Disk) -> None:
-        """Bring the disk and its snapshots into this state."""
+        """Bring the disk and its snapshots into this state. `COPIED` then still needs the copy."""
         for file in self.image.parent.glob(f"{self.image.stem}*{self.image.suffix}"):
-            set_cached(file, is_cached=state is Disk.CACHED)
+            evict(file)
+        if state is Disk.CACHED:
+            fill_cache(self.server.url(self.lun))
         if state is Disk.ZEROED:
             writes = [f"--cmd=write -P 0 {at} {MIB}" for at in range(0, LOG_BYTES, MIB)]
             options = ["--format=raw", "--cache=none", *writes, "--cmd=flush"]
@@ -60,6 +64,10 @@ class LoadGenerator:
         self._command = [*pinned(pin), program]
         if reserves:
             self._command.append("-p")
+
+    def copy_to(self, disk: ServedDisk, size_bytes: int) -> None:
+        """Overwrite a disk of this size as a host's file copy does, and flush it."""
+        self.run(disk, f"{COPY_ARGUMENTS} -e -c {size_bytes // MIB}", MARGIN_S)
 
     def run(
         self, disk: ServedDisk, arguments: str, seconds: float, *, counts_flushes: bool = False

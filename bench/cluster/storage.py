@@ -1,7 +1,6 @@
 """Make the storage of a comparison, with images that have the same content on both sides."""
 
 import asyncio
-import os
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -33,19 +32,6 @@ _MAKE = {
     "ext4": ("mkfs.ext4", "-qm0", "-Enodiscard,lazy_itable_init=1,lazy_journal_init=1"),
 }
 _MOUNT_OPTIONS = {"xfs": "loop", "btrfs": "loop,nodiscard,nodatacow", "ext4": "loop,noinit_itable"}
-
-
-def set_cached(image: Path, *, is_cached: bool) -> None:
-    """Evict a file from the page cache, and with `is_cached` read its data again."""
-    with image.open("rb", buffering=0) as file:
-        os.fsync(file.fileno())
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        buffer, end = bytearray(MIB), 0
-        while is_cached:
-            try:
-                end = file.seek(end, os.SEEK_DATA) + file.readinto(buffer)
-            except OSError:  # no more data
-                return
 
 
 def settle(directory: Path, storage: Storage) -> None:

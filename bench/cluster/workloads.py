@@ -7,6 +7,7 @@ from tests.support.storage.images import GIB, KIB, MIB
 
 WORKING_SET_BYTES = 256 * MIB
 LOG_BYTES = 64 * MIB
+COPY_ARGUMENTS = f"-b {MIB} -w 100 -s -d 8"  # of `cluster_load`
 RAW, VHDX, RBD = "raw", "VHDX", "RBD"
 SHARES_BLOCKS = ("xfs", "btrfs")
 
@@ -15,7 +16,8 @@ class Disk(Enum):
     """The state of the image at the start of each run."""
 
     UNCACHED = auto()  # fully allocated, and evicted from the page cache
-    CACHED = auto()  # fully allocated, and completely in the page cache
+    CACHED = auto()  # fully allocated, and completely in the page cache after a host's reads
+    COPIED = auto()  # evicted, and then cached by a host's copy, which has overwritten all of it
     EMPTY = auto()  # a new thin disk
     ZEROED = auto()  # a new thin disk whose first `LOG_BYTES` the initiator has zeroed and flushed
 
@@ -55,7 +57,7 @@ class Storage:
 
 
 LARGE = Storage(3 * GIB)  # so large that a run rarely uses a block twice
-SMALL = Storage(512 * MIB, setup_s=6, reset_s=0.8)
+SMALL = Storage(512 * MIB, setup_s=6, reset_s=2)
 # A copy gets a disk that it does not fill, because a second pass could overwrite cached data.
 FOR_COPIES = Storage(LOG_BYTES, empty_disk_bytes=6 * GIB, setup_s=2, reset_s=5)
 SLOW_FLUSH = Storage(256 * MIB, "ext4", flush_s=0.06)
@@ -133,9 +135,16 @@ _MISS = Workload("miss-q32", "Uncached 8 KiB read, QD 32", "-b 8192 -d 32")
 _MIXED = Workload("mixed", "Random 8 KiB, 30% write-back writes, QD 32", "-b 8192 -w 30 -d 32")
 _SCATTERED = Workload("scattered-q32", "Scattered 8 KiB write-back, QD 32", "-b 8192 -w 100 -d 32")
 _SCATTERED_Q1 = Workload("scattered-q1", "Scattered 8 KiB write-back, QD 1", "-b 8192 -w 100")
-_COPY = Workload("copy", "File copy: sequential 1 MiB write-back, QD 8", f"-b {MIB} -w 100 -s -d 8")
+_COPY = Workload("copy", "File copy: sequential 1 MiB write-back, QD 8", COPY_ARGUMENTS)
+_FUA_COPY = Workload("fua-copy", "Sequential 1 MiB FUA, QD 8", f"{COPY_ARGUMENTS} -f")
 _READ = Workload("read", "Cached 4 KiB read, QD 32", "-d 32", Disk.CACHED, SMALL)
 _WRITE = Workload("write", "Cached 4 KiB write-back, QD 32", "-w 100 -d 32", Disk.CACHED, SMALL)
+# These have one format, because a copy to a second disk of the server would follow the OLTP mix so
+# closely that it would take turns with those commits, and bypass the cache.
+_AFTER_COPY = tuple(
+    load.variant("copied", "after a copy", disk=Disk.COPIED, storage=SMALL, formats=(VHDX,))
+    for load in (_WRITE, replace(_OLTP, title=f"Cached {_OLTP.title}"))
+)
 _AFTER_SNAPSHOT = (_LOG, _CHECKPOINT, _OLTP, _SCATTERED, _SCATTERED_Q1)
 
 _CLUSTER = (
@@ -160,7 +169,8 @@ _CLUSTER = (
         )
         for load in (_LOG, _FUA_Q4)
     ),
-    _COPY,
+    *(_COPY, _FUA_COPY, *_AFTER_COPY),
+    _COPY.variant("busy", "busy CPUs", formats=(VHDX,), busy_cpus=True),
     _CHECKPOINT.variant("cached", "cached disk", disk=Disk.CACHED, storage=SMALL),
     *(_ZEROED_LOG, _NEW_LOG),
     _CHECKPOINT.variant("new", "empty disk", disk=Disk.EMPTY, storage=SMALL),
@@ -272,7 +282,7 @@ _THREADS = (
     *(load.variant("threads", route=Route.THREADS, formats=(RAW,)) for load in (_READ, _WRITE)),
     *(
         load.variant("threads", route=Route.THREADS, formats=(VHDX,))
-        for load in (_LOG, _FUA_Q4, _CHECKPOINT, _OLTP, _MISS)
+        for load in (_LOG, _FUA_Q4, _CHECKPOINT, _OLTP, _MISS, _COPY, *_AFTER_COPY)
     ),
 )
 _SLOW_SSD = tuple(
@@ -280,6 +290,7 @@ _SLOW_SSD = tuple(
     for prefix, route in (("ssd", Route.ANY), ("ssd-threads", Route.THREADS))
     for load in (
         *(replace(load, storage=SSD) for load in (_NEW_LOG, _ZEROED_LOG, _LOG, _CHECKPOINT, _OLTP)),
+        replace(_COPY, storage=SSD),
         _OLTP.variant("xfs", "new snapshot on XFS", storage=SSD_XFS),
     )
 )

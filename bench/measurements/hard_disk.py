@@ -10,13 +10,14 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from bench.cluster.storage import filled_images, set_cached
+from bench.cluster.storage import filled_images
 from bench.cluster.workloads import HARD_DISK
 from bench.sampling import Figure, RunOptions, ratio_text
 from bench.targets import TargetUnderTest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Portal, Session
 from tests.support.servers.server import TARGET, Server, Setup, serving
+from tests.support.storage.cold_file import evict
 from tests.support.storage.images import KIB, MIB
 
 _LOG_LUN, _DATA_LUN = 0, 1
@@ -100,7 +101,7 @@ async def _run_round(server: Server, drive: Path, idle_s: float, seed: int) -> t
             await node.write(_DATA_LUN, offset_bytes // _SECTOR_BYTES, page)
         await node.flush(_DATA_LUN)
         for image in drive.glob("data*.vhdx"):  # noqa: ASYNC240 (nothing is being measured)
-            set_cached(image, is_cached=False)
+            evict(image)
         before_s = await _longest_commit_s(node, asyncio.sleep(idle_s))
         return await _longest_commit_s(node, request("delete-snapshot")), before_s
 

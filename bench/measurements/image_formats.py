@@ -68,7 +68,6 @@ def image_formats(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     with temporary_directory(dir=target.directory) as temporary:
         directory = Path(temporary)
         source = filled_image(directory / "source.img", IMAGE_BYTES)
-        # One program writes all, because this determines the size of the page cache's folios.
         for kind in (RAW, *FORMATS):
             disk_command(target.source, "convert", source, directory / kind.name, *kind.options)
         source.unlink()
