@@ -11,10 +11,11 @@ from ..admin.actions.disks.deleted_images import renew_deleted
 from ..admin.actions.disks.previous_settings import new_disks
 from ..config.editing.create import NewDisk, create_config, create_empty_config, require_unused
 from ..config.load import load_config
+from ..disks.dependents.config_detection import DEFAULT_CONFIG
 from ..util import shell
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import import_from
-from .common.config_file import DEFAULT_CONFIG, config_option, environment_config, given_config
+from .common.config_file import config_option, environment_config, given_config
 from .common.options import DISK_SIZE, allow_option, initiators_in, portal_option
 from .common.output import echo, inform, on_terminal
 from .common.results import add_result, json_result, wants_json

@@ -57,10 +57,10 @@ _BY_WINDOWS_CODE = {
 }
 
 
-def failure_of(error: BaseException | None) -> Failure | None:
+def failure_of(error: object) -> Failure | None:
     """Return the kind of an OSError, or of the one that has caused this error, if any."""
     if not isinstance(error, OSError):
-        return None if error is None else failure_of(error.__cause__)
+        return failure_of(error.__cause__) if isinstance(error, BaseException) else None
     number = errno_of(error)
     if number == errno.EINVAL and windows_code(error):
         return _BY_WINDOWS_CODE.get(windows_code(error), Failure.UNKNOWN)

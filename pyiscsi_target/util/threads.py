@@ -1,11 +1,36 @@
 """Await blocking calls that may hang or that cannot be cancelled."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future, InvalidStateError
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from threading import Thread
+
+from .deadlines import Watchdog, watchdogs
+
+
+@asynccontextmanager
+async def stall_timeout(stall_s: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but each file call of the block's threads restarts the timeout."""
+    loop = asyncio.get_running_loop()
+    watchdog = Watchdog()
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        if (left_s := watchdog.left_s(stall_s)) > 0:
+            timer = loop.call_later(left_s, check)
+        else:
+            timeout.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_later(stall_s, check)
+        try:
+            with watchdogs.set((*watchdogs.get(), watchdog)):
+                yield
+        finally:
+            timer.cancel()
 
 
 async def result_of[R](future: asyncio.Future[R]) -> R:

@@ -10,7 +10,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Annotated, ClassVar, Self
 
@@ -24,7 +24,7 @@ from ...util.files import if_visible, is_file
 from ..control import require_same_version
 from ..control.command_line import command_line
 from .context import ActionContext, Outcome
-from .locks import Lock, disk_lock
+from .locks import Lock, disk_lock, shared_progress
 
 MAX_TEXT = 1000
 FROM_CLI = {"from_cli": True}
@@ -250,6 +250,8 @@ def _with_locks(
         config = context.load()
         if not action.accepts_any_version:
             require_same_version(config.server.state_dir)
+        progress = partial(shared_progress, config.server.state_dir, context.progress)
+        context = replace(context, progress=progress)
         while locks := action.locks(config):
             with context.holding(config, locks):
                 # If a disk was renamed during the wait, these are the wrong locks, so try again.

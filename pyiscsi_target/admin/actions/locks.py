@@ -14,7 +14,7 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
@@ -23,7 +23,7 @@ from ...config.model import Config
 from ...storage.file.os_lock import try_lock_byte
 from ...util.files import entries_in
 from ...util.permissions import open_lock_file
-from ...util.progress import on_activity
+from ...util.progress import Progress, on_activity
 from .configs import find_disk
 
 _FILE = "commands.lock"
@@ -80,8 +80,36 @@ def holding_locks(
                 yield
                 return
         on_busy(busy)
+        wait_for_commands(state_dir, _POLL_S)
+
+
+def wait_for_commands(state_dir: Path, wait_s: float) -> None:
+    """Sleep, which counts as activity only if another command makes progress meanwhile."""
+    before_ns = _progress_ns(state_dir)
+    time.sleep(wait_s)
+    if _progress_ns(state_dir) != before_ns:
         on_activity.get()()
-        time.sleep(_POLL_S)
+
+
+def _progress_ns(state_dir: Path) -> int | None:
+    with suppress(OSError), open(state_dir / _FILE, "a+b", opener=open_lock_file) as file:
+        return os.fstat(file.fileno()).st_mtime_ns
+    return None
+
+
+@contextmanager
+def shared_progress(
+    state_dir: Path, display: Callable[[str], AbstractContextManager[Progress]], step: str
+) -> Iterator[Progress]:
+    """Show a step's progress in a `display`, and to `wait_for_commands` as the lock file's time."""
+
+    def report(done_bytes: int, total_bytes: int) -> None:
+        show(done_bytes, total_bytes)
+        with suppress(OSError):
+            os.utime(state_dir / _FILE)
+
+    with display(step) as show:
+        yield report
 
 
 def exit_now(status: int) -> NoReturn:

@@ -26,6 +26,7 @@ from ...admin.hosting.grants.root import RootGrants
 from ...disks.dependents.config_detection import (
     CONFIG_SUFFIXES,
     CONFIG_VARIABLE,
+    DEFAULT_CONFIG,
     from_environment,
     service_configs,
 )
@@ -298,7 +299,7 @@ def _uses_default_config(line: _CommandLine) -> bool:
 def _default_configs(line: _CommandLine, local: Sequence[Path]) -> list[Path]:
     """Return the configs that a command may use if it specifies none."""
     if line.name in ("serve", "init"):  # these commands create a missing config
-        return [from_environment() or config_file.DEFAULT_CONFIG]
+        return [from_environment() or DEFAULT_CONFIG]
     if local:
         return list(local)
     if line.name in ("backups list", "backups verify") and line.values.get("folder"):
@@ -311,7 +312,7 @@ def _local_configs(services: Sequence[Service]) -> list[Path]:
 
     Files that belong to a service are not read, because this process is still root.
     """
-    has_default = os.path.lexists(config_file.DEFAULT_CONFIG)
+    has_default = os.path.lexists(DEFAULT_CONFIG)
     if from_environment() is None and not has_default:
         # `local_candidates` would read the files in this directory to find out which are configs.
         # Root must not read a service's files, so assume that those are configs.

@@ -27,11 +27,12 @@ from ...config.load import ConfigError, load_config
 from ...disks.dependents.config_detection import (
     CONFIG_SUFFIXES,
     CONFIG_VARIABLE,
+    DEFAULT_CONFIG,
     configs_in,
     configs_with,
     from_environment,
     is_config,
-    server_configs,
+    local_configs,
     service_configs,
 )
 from ...linux import debian_service
@@ -48,7 +49,6 @@ from .output import HINT, notice
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-DEFAULT_CONFIG = Path("config.toml")
 _FROM_OPTION = f"{__name__}.option"  # the key of --config's value in `Context.meta`
 
 
@@ -80,14 +80,8 @@ def _candidates() -> list[Path]:
 
 
 def local_candidates() -> list[Path]:
-    """Return the configs that the environment or the current directory offers."""
-    if _fixed is not None:
-        return [*_fixed.local]
-    if (config := from_environment()) is not None:
-        return [config]
-    if os.path.lexists(DEFAULT_CONFIG):  # even a broken link, so that no other config replaces it
-        return [DEFAULT_CONFIG]
-    return server_configs(Path())
+    """Return `local_configs`, or those that `as_root` has examined."""
+    return local_configs() if _fixed is None else [*_fixed.local]
 
 
 def _report(config: Path) -> Path:

@@ -27,7 +27,7 @@ def keep_parent(
     if child.resolve().parent == parent.parent:
         return
     owners = [config for config in configs if named.image in disks_by_file(config)]
-    owners = owners or Dependents().other_configs_with(named.image)
+    owners = owners or Dependents(skips_silent=True).other_configs_with(named.image)
     # Any of them may run the job, while the others may be outdated copies, or another user's.
     if owners and all(_always_finds(owner, child.resolve(), parent) for owner in owners):
         return

@@ -30,7 +30,8 @@ from ...storage.base import StorageError, StorageFault
 from ...storage.file.locks import Locks
 from ...storage.kept_layers import KeptLayers
 from ...storage.unavailable import AbsentStore
-from ...util.threads import run_in_thread
+from ...util.deadlines import note_progress
+from ...util.threads import run_in_thread, stall_timeout
 from ..backends.lost_files import Fate
 from ..backends.reopening import is_endangered, require_reopenable, would_lose_only_copy
 from ..disk import ServedDisk
@@ -55,7 +56,7 @@ async def find_obstacles(plan: DiskPlan) -> dict[str, str]:
 
     async def check(disk: ServedDisk) -> None:
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with stall_timeout(CHECK_TIMEOUT_S):
                 await _require_safe_reopening(disk, plan)
         except TimeoutError:
             reasons[disk.name] = f'disk "{disk.name}" cannot be reopened: it is not responding'
@@ -160,11 +161,8 @@ class DiskChanges:
 
     async def _prepare(self, held: AsyncExitStack) -> None:
         try:
-            async with (
-                asyncio.timeout(PREPARE_TIMEOUT_S) as timeout,
-                self._disks.opening_together(self.names),
-            ):
-                await self._open_added(timeout)
+            async with stall_timeout(PREPARE_TIMEOUT_S), self._disks.opening_together(self.names):
+                await self._open_added()
                 if self.plan.removed:  # the caller refuses to close an only copy
                     await self._disks.notice_lost_files()
                 await self._prepare_served(held)
@@ -174,12 +172,7 @@ class DiskChanges:
             message = f"{where}: timed out while opening or flushing"
             raise StorageError(StorageFault.GONE, message) from None
 
-    async def _open_added(self, limit: asyncio.Timeout) -> None:
-        """Open the added disks.
-
-        The timeout `limit` restarts after each disk, because no initiator is waiting for them.
-        """
-        loop = asyncio.get_running_loop()
+    async def _open_added(self) -> None:
         self._records = await run_in_thread(partial(self._disks.stored_records, self._config))
         self._identities = await run_in_thread(partial(self._disks.identities, self._config))
         self._added = await self._disks.make_all(self.plan.added, self._config, self._identities)
@@ -193,7 +186,7 @@ class DiskChanges:
                     raise
                 self._in_use.append(disk)
             del self._opening[disk.name]
-            limit.reschedule(loop.time() + PREPARE_TIMEOUT_S)
+            note_progress()
 
         await for_each(self._added, open_disk)
 

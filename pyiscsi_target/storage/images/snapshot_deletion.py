@@ -63,6 +63,7 @@ from .snapshots import (
     drop_unfinished,
     existing_snapshot,
     list_snapshots,
+    own_files,
     supports_differencing,
 )
 
@@ -259,7 +260,7 @@ def _children(image: Path, snapshot: Path) -> list[Path]:
     """
     if not (supports_differencing(image) and files.exists(snapshot)):
         return []
-    relatives = [*(other.path for other in list_snapshots(image) if other.path != snapshot), image]
+    relatives = [file for file in own_files(image) if file != snapshot]
     children = []
     for relative in relatives:
         try:

@@ -7,6 +7,8 @@ from types import ModuleType
 
 import pytest
 
+from pyiscsi_target.util import deadlines
+
 
 @contextlib.contextmanager
 def hanging_threads(module: ModuleType) -> Iterator[Callable[[], None]]:
@@ -30,6 +32,7 @@ def hanging_threads(module: ModuleType) -> Iterator[Callable[[], None]]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "Thread", AwaitedThread)
+        patch.setattr(deadlines, "mount_table", list)  # other tests mount and unmount
         try:
             yield hang
         finally:
