@@ -155,7 +155,7 @@ class IdentityMatch:
             )
         raise ExpectedError(
             f"{why_foreign}. {LOST_STATE}. Otherwise, use --force to restore only the data, or"
-            " --name to add it as a separate disk"
+            " specify only this disk, with --name, to add it as a separate one"
         )
 
     def describe_former_identity(self) -> str:
