@@ -216,7 +216,11 @@ def test_a_backup_records_the_keys_that_need_ceph(tmp_path):
 
 def test_a_recovery_reports_exactly_the_keys_that_it_loses(lab, recovered):
     file, result = recovered
-    assert lost_keys(lab, file) == {*result["left_out"]} == reported_keys(result["warnings"])
+    assert lost_keys(lab, file) == {*result["left_out"]}
+    # The warning omits the keys for which the new server has its own values.
+    own = {f"server.{key}" for key in tomlkit.parse(file.read_text())["server"]}
+    assert own & {*result["left_out"]}
+    assert reported_keys(result["warnings"]) == {*result["left_out"]} - own
     assert {key for key in result["left_out"] if not key.startswith("server.")} == {
         "disks.a.ignore_children",
         "disks.child.differencing_of",
