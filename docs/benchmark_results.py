@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 RESULTS = Path(__file__).parents[1] / "bench" / "RESULTS.md"
+CACHED = RESULTS.with_name("CACHED.md")  # the workloads on cached images, on a second test system
 NOT_MEASURED, SYSTEM = "Not measured", "Test system"
 P99, PLAIN_TCP, FLUSHES = "99th percentile ms", "plain TCP", "flushes per command"  # columns
 WHOLE_DISK = "the whole disk"  # the length of a run that has no fixed duration
@@ -78,13 +79,15 @@ def _rank(row: Row) -> tuple[float, float]:
     return _median(row), ours / theirs
 
 
-def ratios(*, details: Mapping[str, str] | None = None, **sections: str) -> None:
+def ratios(
+    results: Path | None = None, *, details: Mapping[str, str] | None = None, **sections: str
+) -> None:
     """Print a row for each workload of the sections, and a column for each kind of disk.
 
     Each value is the title of a section's columns, in which `{disk}` is the kind of disk.
     `details` maps other columns of the results to such titles, which follow those of the ratios.
     """
-    tables = read_tables(RESULTS)
+    tables = read_tables(results or RESULTS)
     columns: dict[str, None] = {}
     workloads: dict[str, Row] = {}
     for section, title in sections.items():
@@ -148,9 +151,9 @@ def _describe_rounds(rounds: Iterable[str]) -> str:
     return f"Each ratio is based on {counts} rounds. A run {', or '.join(kinds)}."
 
 
-def machine() -> None:
+def machine(results: Path | None = None) -> None:
     """Print the test system, the rounds, and what was not measured."""
-    tables = read_tables(RESULTS)
+    tables = read_tables(results or RESULTS)
     facts = system_of(tables)
     rounds = {row["rounds"] for rows in tables.values() for row in rows if "rounds" in row}
     print(
