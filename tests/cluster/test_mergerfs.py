@@ -18,6 +18,7 @@ from tests.support.system.small_file_system import remount, small_file_system
 
 BLOCK = 512
 FIRST_LBA = MIB // BLOCK
+NAMED_INODES = ("use_ino", "inodecalc=path-hash", "cache.attr=0", "cache.entry=0")
 DATA = b"".join(bytes([number]) * BLOCK for number in range(1, 101))
 
 
@@ -61,14 +62,17 @@ async def test_deleted_snapshot_changes_no_data_if_inode_numbers_follow_names(tm
     branch, config = tmp_path / "branch", tmp_path / "config.toml"
     branch.mkdir()
     with (
-        mergerfs(branch, tmp_path / "pool", "use_ino", "inodecalc=path-hash") as pool,
+        mergerfs(branch, tmp_path / "pool", *NAMED_INODES) as pool,
         serving(Setup({"disk": {"path": pool / name, "size": 8 * MIB}}), tmp_path) as server,
     ):
         async with Session.connect(Portal(*server.address), TARGET) as session:
             await session.ready(0)
+            await change(config, "disk", "snapshot", "base", "disk")
             await session.write(0, FIRST_LBA, DATA)
             await change(config, "disk", "snapshot", "one", "disk")
+            # The merged file will have the child's footer and length, but another order of blocks.
             await session.write(0, 5 * FIRST_LBA, DATA[::-1])
+            await session.write(0, FIRST_LBA, b"n" * BLOCK)
             before = await session.read(0, 0, 8 * FIRST_LBA)
             await change(config, "disk", "delete-snapshot", "one", "disk")
             is_unchanged = await session.read(0, 0, 8 * FIRST_LBA) == before

@@ -202,8 +202,8 @@ async def fail_sync(lab, story, number, *, lasts):
 @pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("image", IMAGES)
-@pytest.mark.parametrize("server", ["served", "stopped"])
-@pytest.mark.parametrize("fault", ["once", "lasting"])
+@pytest.mark.parametrize("server", ["stopped", "served"])
+@pytest.mark.parametrize("fault", ["lasting", "once"])
 @pytest.mark.parametrize("kind", FILE_SYSTEMS)
 async def test_no_data_is_lost_at_any_sync(
     tmp_path, monkeypatch, kind, fault, server, image, story
