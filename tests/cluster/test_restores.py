@@ -11,7 +11,6 @@ import pytest
 
 from pyiscsi_target.admin.actions.restore import writing as restore_writing
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.handlers import snapshot_request
 from pyiscsi_target.admin.handlers import snapshots as snapshot_handlers
 from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.client import cdbs
@@ -19,6 +18,7 @@ from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
 from pyiscsi_target.disks import served
 from pyiscsi_target.disks.stored import restore_marker
 from pyiscsi_target.state.store import StateError, StateStore
+from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import result_of
 from tests.support.scenarios.restores import MONDAY, SOURCES, TUESDAY, Database
@@ -99,7 +99,7 @@ async def test_host_that_logs_in_just_before_the_pause_prevents_the_restore(lab,
 @pytest.mark.parametrize("source", SOURCES)
 async def test_jobs_and_snapshots_wait_but_a_change_of_access_does_not(lab, monkeypatch, source):
     await lab.save(source)
-    monkeypatch.setattr(snapshot_request, "require_schedulable", lambda *_: None)
+    monkeypatch.setattr(snapshots, "require_schedulable", lambda *_: None)
     config = lab.config.model_copy(
         update={"snapshot_jobs": {"j": SnapshotJobConfig(disks=("data",))}}
     )
@@ -120,7 +120,7 @@ async def test_jobs_and_snapshots_wait_but_a_change_of_access_does_not(lab, monk
 
 async def test_job_that_is_cancelled_while_it_waits_takes_no_snapshot(lab, monkeypatch):
     await lab.save("backup")
-    monkeypatch.setattr(snapshot_request, "require_schedulable", lambda *_: None)
+    monkeypatch.setattr(snapshots, "require_schedulable", lambda *_: None)
     config = lab.config.model_copy(
         update={"snapshot_jobs": {"j": SnapshotJobConfig(disks=("data",))}}
     )

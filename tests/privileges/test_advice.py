@@ -113,6 +113,23 @@ def test_a_command_warns_exactly_if_an_image_will_change_its_owner(sandbox):
         assert changes_owner(f"disk convert data {target} --force", target) == expected
 
 
+@in_sandbox
+def test_parent_of_a_child_that_only_root_can_read_is_not_overwritten(sandbox):
+    with sandbox.service():
+        pass
+    sandbox.run("disk create base.vhdx --size 1MiB")
+    sandbox.run("disk create child.vhdx --parent base.vhdx")
+    before, line = (PRIVATE / "base.vhdx").read_bytes(), "disk create base.vhdx --size 2MiB --force"
+    refusal = sandbox.run(line, status=1).output
+    assert "child.vhdx" in refusal
+    line += f" {refusal.partition('with: ')[2]}"
+    assert "is the parent of" in sandbox.run(line, status=1).output
+    assert (PRIVATE / "base.vhdx").read_bytes() == before
+    (PRIVATE / "child.vhdx").unlink()
+    sandbox.run("disk create unrelated.vhdx --size 1MiB")
+    sandbox.run(line)
+
+
 @pytest.mark.exhaustive
 @in_sandbox
 def test_advice_for_a_path_that_root_would_open_is_to_specify_it(sandbox):

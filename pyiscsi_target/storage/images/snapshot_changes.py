@@ -8,7 +8,6 @@ from ..base import BackingStore
 from ..kept_layers import KeptLayers
 from ..snapshot_names import snapshot_path
 from .prepared_child import PreparedChild
-from .snapshot_deletion import plan_deletion
 from .snapshots import prepare_restore, prepare_snapshot, require_restorable, require_takeable
 
 
@@ -16,7 +15,7 @@ from .snapshots import prepare_restore, prepare_snapshot, require_restorable, re
 class SnapshotChange:
     """One kind of snapshot operation."""
 
-    require: Callable[..., object]  # raises StorageError if the operation would be rejected
+    require: Callable[..., object] | None  # raises StorageError if the operation would be rejected
     loses: Callable[[Path, str], Path] | None = None  # returns the file whose content is lost
     prepare: Callable[[Path, str, BackingStore, KeptLayers], PreparedChild] | None = None
 
@@ -25,4 +24,4 @@ TAKE = SnapshotChange(require_takeable, prepare=prepare_snapshot)
 RESTORE = SnapshotChange(
     require_restorable, loses=lambda image, name: image, prepare=prepare_restore
 )
-DELETE = SnapshotChange(plan_deletion, loses=snapshot_path)
+DELETE = SnapshotChange(None, loses=snapshot_path)  # `plan_deletion` has its checks

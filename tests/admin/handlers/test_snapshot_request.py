@@ -176,7 +176,7 @@ async def test_only_a_jobs_snapshot_can_be_made_to_expire_again(disks):
 @pytest.mark.parametrize(
     ("job", "read_only", "checks"),
     [
-        ("hourly", False, {"require_schedulable"}),
+        ("hourly", False, set()),
         ("", True, {"require_unneeded"}),
         ("", None, {"require_unneeded"}),  # a file without a config
     ],
@@ -191,6 +191,7 @@ async def test_checks_of_a_new_snapshot_depend_on_its_job_and_disk(
     await change(disks, TAKE, job=job)
     assert disks.calls.keys() == {*checks, "require_takeable", "take_snapshot"}
     assert disks.calls["require_takeable"]["is_served"]
+    assert disks.calls["require_takeable"]["is_scheduled"] == bool(job)
     assert disks.calls["take_snapshot"]["size_bytes"] == 512
 
 
