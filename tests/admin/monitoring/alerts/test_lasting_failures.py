@@ -102,6 +102,13 @@ async def test_copied_state_directory_raises_an_alert(tmp_path):
         await live.until(lambda: kinds(live) == ["identities_copied"])
 
 
+def test_remedy_for_a_copy_names_its_config_because_it_would_harm_the_original():
+    logged = logged_alerts.LoggedAlerts()
+    logged.update([{"event": "identities_copied"}])
+    (alert,) = logged.find("copy.toml")
+    assert "new-identity --all --config copy.toml" in alert.remedy
+
+
 def test_web_process_raises_an_alert_only_while_it_keeps_exiting(monkeypatch):
     logged = logged_alerts.LoggedAlerts()
     for _ in range(3):
