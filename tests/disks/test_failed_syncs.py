@@ -10,7 +10,7 @@ import re
 import shlex
 import shutil
 import stat
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from itertools import count
 from unittest import mock
 
@@ -18,6 +18,7 @@ import pytest
 
 from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.commands import command, succeeds
 from tests.support.protocol.peer import INITIATOR
@@ -145,6 +146,8 @@ class Lab:
         if self.is_served:
             await self.start()
             await self.run("reload --force")
+            with suppress(StorageError):  # instead of waiting for the server's next attempt
+                await self.live.app._disks.by_name["data"].open_now()
         if has_failed:
             result = await self.run(line)
             if result.exit_code and not self._is_done(line):
@@ -200,6 +203,7 @@ async def fail_sync(lab, story, number, *, lasts):
 
 
 @pytest.mark.exhaustive(after=1)
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("image", IMAGES)
 @pytest.mark.parametrize("server", ["stopped", "served"])
@@ -242,6 +246,7 @@ async def prepare(directory, suffix, action):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("action", ["compact", "merge"])
 @pytest.mark.parametrize("suffix", ["vhd", "vhdx"])
 @pytest.mark.parametrize("kind", FILE_SYSTEMS)
