@@ -22,7 +22,7 @@ OTHER = "iqn.2026-11.example.test:other"
 DISKS_ON_SHARE = "first", "vm", "dvd"  # the disks that need the share
 
 
-def _create(path):
+def create(path):
     create_image(path, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 2 * MIB))
 
 
@@ -35,7 +35,7 @@ def fill_share(share):
     for name in ("images", "golden", "unused", "backups", "secrets"):
         (share / name).mkdir(parents=True)
     for name in ("images/first.vhdx", "golden/base.vhdx", "unused/linked.vhdx"):
-        _create(share / name)
+        create(share / name)
     for name in ("first", "second"):
         (share / f"images/{name}.iso").write_bytes(bytes(MIB))
     for name in ("chap", "mutual"):
@@ -87,6 +87,7 @@ def write_config(directory, share, secrets):
 class Lab:
     directory: Path
     config: Path
+    source: Path  # the share's files, as its server sees them
     mounted: Path
     share: Share
 
@@ -116,4 +117,4 @@ def lab_in(tmp_path, *, has_local_secrets=False):
         # Other files next to the cluster's images lead to the share too.
         os.symlink(mounted / "unused/linked.vhdx", directory / "disks/link.vhdx")
         create_child(directory / "disks/foreign.vhdx", mounted / "golden/base.vhdx")
-        yield Lab(directory, config, mounted, share)
+        yield Lab(directory, config, source, mounted, share)

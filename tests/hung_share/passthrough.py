@@ -163,7 +163,10 @@ def serve(source, mounted):
             for (unique,) in struct.iter_unpack("Q", ids):
                 respond(unique, *held.pop(unique))
             continue
-        request = os.read(device, 2 * _MAX_WRITE)
+        try:
+            request = os.read(device, 2 * _MAX_WRITE)
+        except OSError:  # the share has been unmounted
+            return
         opcode, unique, node, thread = struct.unpack_from("4xIQQ8xI", request)
         operation, body = OPERATIONS.get(opcode), request[40:]
         if opcode in _WITHOUT_REPLY:

@@ -37,11 +37,12 @@ class Request(NamedTuple):
 class Share:
     """Responds to each request immediately, unless `holds` returns True for it."""
 
-    def __init__(self, daemon):
+    def __init__(self, daemon, mounted):
         self.holds = lambda request: False
         self.on_held = lambda: None
         self.held = set()
         self._daemon = daemon
+        self._mounted = mounted
         self._lock = threading.RLock()
 
     def listen(self):
@@ -72,6 +73,12 @@ class Share:
             self.holds, self.on_held = lambda request: False, lambda: None
             self.respond(self.waiting())
 
+    def unmount(self):
+        """Unmount the share lazily, unless that was done. Its open files and requests remain."""
+        if self._mounted is not None:
+            subprocess.run(["umount", "--lazy", "--no-canonicalize", self._mounted], check=True)
+            self._mounted = None
+
     @contextmanager
     def hanging(self, holds=lambda request: True):
         """Hold back all requests, or those that `holds` selects, until the end of the block."""
@@ -84,13 +91,13 @@ class Share:
 
 @contextmanager
 def mounted_share(source, mounted):
-    """Mount the directory `source` at the new directory `mounted`, and yield its `Share`."""
+    """Mount the directory `source` at `mounted`, and yield its `Share`."""
     FUSE.require()
-    mounted.mkdir()
+    mounted.mkdir(exist_ok=True)
     command = [sys.executable, "-I", Path(__file__).with_name("passthrough.py"), source, mounted]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as daemon:
         assert daemon.stdout.readline() == b"mounted\n"
-        share = Share(daemon)
+        share = Share(daemon, mounted)
         listener = threading.Thread(target=share.listen)
         listener.start()
         try:
@@ -98,7 +105,7 @@ def mounted_share(source, mounted):
         finally:
             daemon.kill()
             listener.join()
-            subprocess.run(["umount", "--lazy", "--no-canonicalize", mounted], check=True)
+            share.unmount()
 
 
 async def commit(node):

@@ -13,115 +13,10 @@ from pyiscsi_target.config.tables.section import Section
 from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.util.threads import run_in_thread
 from tests.hung_share import share
-from tests.hung_share.lab import DISKS_ON_SHARE, OTHER, fill_share, lab_in, write_config
+from tests.hung_share.lab import DISKS_ON_SHARE, fill_share, lab_in, write_config
 from tests.hung_share.share import Gate
+from tests.hung_share.stories import STORIES, lines_of, require_status, run
 from tests.privileges.commands import all_commands
-from tests.support.frontends.commands import command
-from tests.support.servers.recipients import shared_webhook
-from tests.support.servers.server import TARGET
-
-NODE2 = "iqn.2026-11.example.test:node2"
-
-# Each story runs on a new lab. A line that starts with "!" is rejected, or reports a problem.
-STORIES = {
-    "first snapshot": """
-        disk snapshot monday data quorum
-    """,
-    "snapshots": """
-        disk snapshot monday
-        disk snapshots data
-        disk change-snapshot monday data --description text
-        disk resize data 4MiB
-        disk restore monday quorum --alone --force
-        disk clone data copy --snapshot monday --no-target
-        disk delete-snapshot monday data first vm
-        schedule run hourly
-        schedule run hourly
-    """,
-    "disks": f"""
-        disk list
-        disk add new 2MiB --target {TARGET}
-        disk unmap new --force
-        disk map new --target {OTHER}
-        disk describe data text
-        disk change data --set max_iops=1000000
-        ! disk rename new renamed
-        ! disk new-identity new
-        disk detach new
-        disk delete-image new --confirm new
-        disk attach SHARE/images/more.vhdx --create --size 2MiB --no-target
-        disk detach more
-        disk change-disc dvd --image SHARE/images/second.iso
-        ! disk accept-device data
-        disk rescue data
-        disk info data
-        disk create LAB/disks/base.vhdx --size 2MiB
-        disk create LAB/disks/child.vhdx --parent LAB/disks/base.vhdx
-        disk check LAB/disks/child.vhdx
-        disk convert LAB/disks/child.vhdx LAB/export.img
-        disk merge LAB/disks/child.vhdx
-        disk repair LAB/disks/base.vhdx
-        disk compact LAB/disks/base.vhdx
-    """,
-    "backups": """
-        backup SHARE/backups/manual --disk data --disk quorum
-        schedule run remote
-        backups list
-        backups verify SHARE/backups/manual
-        backups restore SHARE/backups/manual quorum --alone --force
-        backups restore SHARE/backups/manual data --as-copy --name copy
-        restore SHARE/backups/manual LAB/../restored --as-copy --yes
-        ! backups restore-server SHARE/backups/manual
-        ! backups restore-identity
-        ! backups accept SHARE/backups/manual
-        backups delete BACKUP
-        backups forget SHARE/backups/manual
-        schedule list
-        schedule add second SHARE/backups/second
-        schedule change second --keep 3
-        ! schedule cancel second
-        schedule remove second
-        schedule add-snapshots daily data
-    """,
-    "server": f"""
-        check
-        reload
-        status
-        health
-        events
-        ! web
-        report --output LAB/report.zip
-        reservations
-        settings list
-        settings change --set parent_folders=SHARE/golden
-        target list
-        target add third
-        target change third --alias text
-        target disable {OTHER}
-        target enable {OTHER}
-        target secret --target {OTHER}
-        target remove third
-        portal list
-        portal disable 127.0.0.2
-        portal enable 127.0.0.2
-        allow {NODE2} --target {TARGET}
-        deny {NODE2} --target {TARGET}
-        initiator list
-        ! initiator dismiss {NODE2}
-        notification list
-        notification add second --service webhook --stdin
-        notification change second --stdin
-        notify
-        notification remove second
-        fault add --latency 1ms --disk quorum
-        fault list
-        fault clear
-        fault freeze --for 1s --initiator {NODE2}
-        fault drop --initiator {NODE2}
-        fault corrupt --initiator {NODE2}
-        ! move
-    """,
-}
 
 NOT_RUN = {
     "ends the node's session": ["stop"],
@@ -135,12 +30,8 @@ NOT_RUN = {
 NOT_ON_SHARE = {"ServerConfig.state_dir": "every disk needs it"}
 
 
-def lines_of(story):
-    return [line.strip() for line in STORIES[story].strip().splitlines()]
-
-
 def test_every_command_is_in_a_story():
-    lines = [f"{line.removeprefix('! ')} " for story in STORIES for line in lines_of(story)]
+    lines = [f"{line.removeprefix('! ')} " for line in lines_of("".join(STORIES.values()))]
     run = {name for name in all_commands() if any(line.startswith(f"{name} ") for line in lines)}
     assert set(all_commands()) - run == {name for names in NOT_RUN.values() for name in names}
 
@@ -209,19 +100,6 @@ def gate_for(lab, live, node, monkeypatch):
     return Gate(lab.share, node, is_own_work, is_known_to_block)
 
 
-async def run(lab, line):
-    text = line.removeprefix("! ")
-    if "BACKUP" in text:
-        backup = min(lab.directory.parent.glob("nas/backups/manual/2*"))
-        text = text.replace("BACKUP", f"SHARE/backups/manual/{backup.name}")
-    words = [
-        word.replace("SHARE", str(lab.mounted)).replace("LAB", str(lab.directory))
-        for word in text.split()
-    ]
-    result = await command(*words, stdin=f"http://127.0.0.1:{shared_webhook().port}/second\n")
-    assert (result.exit_code != 0) == line.startswith("!"), (line, result.output, result.exception)
-
-
 @pytest.mark.slow(after=1)
 @pytest.mark.timeout(600)  # each request waits for several processes, which a busy machine delays
 @pytest.mark.parametrize("story", STORIES)
@@ -231,8 +109,8 @@ async def test_node_commits_between_all_requests_to_the_share(tmp_path, monkeypa
         async with lab.serving() as (live, node):
             gate = gate_for(lab, live, node, monkeypatch)
             async with gate.closed():
-                for line in lines_of(story):
-                    await run(lab, line)
+                for line in lines_of(STORIES[story]):
+                    require_status(line, await run(lab, line))
                     assert not gate.blocked, "\n".join([line, *gate.blocked[:3]])
             assert gate.requests
 
