@@ -193,7 +193,7 @@ async def test_restore_that_finds_damage_offers_the_other_choices(lab, browser, 
     for data in (b"old." * 128, b"new." * 128):
         await asyncio.to_thread(lab.write, "data", 0, data)
         await asyncio.to_thread(lab.back_up, "--full", "--format", "raw")
-    older, newest = lab.backups()
+    _, newest = lab.backups()
     damage(next(newest.rglob("data.img")), b"new." * 128)
     async with open_page(browser, lab.url) as page:
         # The dialog follows an operation only if that outlasts the first request.
@@ -203,11 +203,11 @@ async def test_restore_that_finds_damage_offers_the_other_choices(lab, browser, 
         dialog = page.get_by_role("dialog")
         await press(dialog, "Continue")
         await press(dialog, "Restore")
-        labels = {"older": f"Restore {older.name}", "remains": "Restore what remains"}
-        await expect(dialog.locator(".remedy button")).to_have_text([*labels.values()])
+        buttons = dialog.locator(".remedy button")
+        await expect(buttons).to_contain_text(["Restore the backup of", "Restore what remains"])
         await expect(dialog).not_to_contain_text("pyiscsi-target backups")
         assert not await accessibility_violations(page)
-        await press(dialog, labels[choice])
+        await (buttons.first if choice == "older" else buttons.last).click()
         await press(dialog, "Restore")
         await expect(dialog).to_contain_text('Restored disk "data"')
     restored = (lab.directory / "data.img").read_bytes()

@@ -29,7 +29,7 @@ export function remedyForms(remedies = []) {
   return remedies.filter(({ action }) => formOf(action)).map(({ label, action, arguments: about }) => {
     const form = formOf(action);
     const fixedTitle = restoreTitle(action, about) ?? (label === form.label ? undefined : label);
-    return { form: { ...form, label, fixedTitle }, about };
+    return { form: { ...form, label: localBackupNames(label), fixedTitle }, about };
   });
 }
 
@@ -44,5 +44,5 @@ function restoreTitle(action, { disk, folder, snapshot, as_copy: isCopy } = {}) 
 // Refer to the buttons of the remedies instead of their commands.
 export function withoutCommands(text, remedies = []) {
   return remedies.filter(({ action }) => formOf(action))
-    .reduce((rest, { command, label }) => rest.replace(`run: ${command}`, () => `choose "${label}"`), text);
+    .reduce((rest, { command, label }) => rest.replace(`run: ${command}`, () => `choose "${localBackupNames(label)}"`), text);
 }

@@ -421,7 +421,7 @@ const STEPS = {
     // The second click of a double click on "Continue" must not apply the change.
     const onclick = (event) => event.detail < 2 && apply();
     // A warning may be about the next login, except for a restore.
-    const mayAffectLogins = !isRestore(form) && (warnings.length || harmful.length);
+    const mayAffectLogins = !isRestore(form) && model.status.sessions.length && (warnings.length || harmful.length);
     const reassurance = mayAffectLogins ? "Open sessions will stay connected." : "No sessions will be affected.";
     const force = (event) => { current.isForced = event.target.checked; loadPreview(); };
     const toggle = (event) => { current.isSwitchedOn = event.target.checked; loadPreview(); };
