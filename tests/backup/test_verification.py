@@ -48,10 +48,9 @@ def test_the_newest_intact_backup_is_restored(lab):
     for name in manifest.MANIFESTS:
         (made[3] / name).write_text("{}")
     flip_bit(made[2] / "config.disks" / "b.img", MIB)  # in a hole
-    assert lab.restored(status=1) is None  # the newest config is unknown
-    assert f"{made[3]}/backup.json: is damaged" in lab.output
-    made[3].rename(lab.directory / "moved")
     assert lab.restored() == lab.disks
+    assert "left disabled" in lab.output  # the newest config is unknown
+    assert f"{made[3]}/backup.json: is damaged" in lab.output
     assert f"from {made[1]}" in lab.output
     assert f'{made[2]}: skipped, because disk "b" is damaged' in lab.output
 
