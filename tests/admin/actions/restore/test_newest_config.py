@@ -308,7 +308,6 @@ def test_unreadable_later_backup_withholds_only_the_access(lab, monkeypatch, roa
         assert (target.enabled, len(target.chap)) == (True, 1)
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("has_own_map", [False, True])
 def test_deleted_disk_stays_unmapped_beside_an_unreadable_later_backup(
     lab, monkeypatch, has_own_map
@@ -340,7 +339,6 @@ def test_unreadable_middle_backup_withholds_nothing(lab, road):
     assert load_config(config).targets[TARGET].enabled
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("road", ["backup", "restore backup"])
 def test_target_that_was_disabled_gets_no_advice_to_enable_it(lab, road):
     change_target(lab, enabled=False)
@@ -348,6 +346,14 @@ def test_target_that_was_disabled_gets_no_advice_to_enable_it(lab, road):
     second = lab.backups()[1]
     (lab.destination / "2999-01-01T00-00-00Z").mkdir()
     assert "left disabled" not in recover_by(road, lab, second)[1]
+
+
+def test_unrelated_directories_that_cannot_be_read_withhold_nothing(lab):
+    (lab.destination / "other-lab" / "2999-01-01T00-00-00Z").mkdir(parents=True)
+    (denied := lab.destination / "lost+found").mkdir()
+    with failing(denied, "listdir scandir", number=errno.EACCES):
+        recover_by("restore", lab, None)
+    assert restored_targets(lab) == [True]
 
 
 def test_later_backup_with_a_damaged_config_withholds_the_access(lab):
