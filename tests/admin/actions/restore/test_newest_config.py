@@ -348,6 +348,13 @@ def test_target_that_was_disabled_gets_no_advice_to_enable_it(lab, road):
     assert "left disabled" not in recover_by(road, lab, second)[1]
 
 
+def test_later_backup_of_another_user_withholds_only_the_access(lab):
+    lab.back_up()
+    with failing(lab.backups()[1], "open", number=errno.EACCES):
+        recover_by("destination", lab, None)
+    assert not target_of(lab).enabled
+
+
 def test_unrelated_directories_that_cannot_be_read_withhold_nothing(lab):
     (lab.destination / "other-lab" / "2999-01-01T00-00-00Z").mkdir(parents=True)
     (denied := lab.destination / "lost+found").mkdir()
