@@ -40,11 +40,20 @@ GUARDED = {
         = START
         = {ATTACH_LOG}
         = WRITE one
-        = disk snapshot monday log
         = schedule run hourly
         = WRITE two
         schedule run hourly
         check
+    """,
+    "job with many snapshots on the share": f"""
+        = START
+        = {ATTACH_LOG}
+        {"".join(f"= disk snapshot day{day} log\n" for day in range(6))}
+        = WRITE one
+        = schedule run hourly
+        = WRITE two
+        schedule run hourly
+        disk snapshots
     """,
     "unattached children": f"""
         = START
@@ -148,8 +157,14 @@ def asleep(random, requests):
 
 
 def spinning_up(random, requests):
-    """A drive whose directories are cached. It meets all but the short deadlines."""
-    return sleeping(random.uniform(3, 9), lambda request: request.operation == "read")
+    """A drive of which all but the images' contents is cached. It meets only the long deadlines."""
+    waking_s = sleeping(random.uniform(3, 9), lambda request: True)
+
+    def response_s(request, now_s):
+        is_cached = request.operation not in ("read", "write") or "vhdx" not in request.path
+        return now_s if is_cached else waking_s(request, now_s)
+
+    return response_s
 
 
 def pausing(random, requests):
