@@ -49,7 +49,7 @@ def run_story(guest, mount, story, script="stories.py"):
     try:
         guest.run(f"HOME=/run/local TMPDIR=/run/local chroot /host {command}")
     finally:
-        guest.run("umount --lazy /host/run/share")
+        guest.run("umount --lazy /host/run/share || true")  # the story may have unmounted it
 
 
 def test_second_backup_on_smb_can_be_restored(guest):
@@ -66,7 +66,10 @@ def test_data_survives_snapshots_backups_and_kills(guest, mount):
 @pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TEST_TIMEOUT_S)
-@pytest.mark.parametrize("story", ["backup_destination", "golden_image"])
+@pytest.mark.parametrize(
+    "story",
+    ["backup_destination", "golden_image", "disk_on_the_share", "share_that_is_gone_for_good"],
+)
 def test_cluster_works_while_an_nfs_share_hangs(guest, story):
     run_story(guest, "nfs", story, "hung_nfs.py")
 

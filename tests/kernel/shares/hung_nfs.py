@@ -4,6 +4,7 @@ import asyncio
 import gc
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -15,6 +16,7 @@ from stories import LOCAL, SHARE, TIMEOUT_S, Lab, new_directory
 from pyiscsi_target.admin.jobs import scheduler
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Initiator, Reservations, ReservationType, Session
+from pyiscsi_target.storage.images.snapshots import list_snapshots
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 
@@ -54,6 +56,15 @@ class Cluster(Lab):
         self.write()
         for _ in range(2):  # the second run also deletes a snapshot
             self.run("schedule", "run", "hourly")
+
+    def snapshots(self):
+        return [snapshot.name for snapshot in list_snapshots(self.directory / "data.vhdx")]
+
+    def refusal_to_delete(self, snapshot):
+        message = self.run("disk", "delete-snapshot", snapshot, "data", status=1)
+        assert SHARE in message, message
+        assert snapshot in self.snapshots()
+        return message
 
     def alerts(self):
         """Return the alerts that mention the share."""
@@ -117,6 +128,55 @@ def golden_image():
         lab.wait_for(lambda: json.loads(lab.run("status", "--json"))["disks"][1]["ready"])
         lab.run("schedule", "run", "local")
         assert not lab.alerts()
+
+
+def cluster_with_a_disk_on_the_share():
+    """Return a stopped cluster that has the snapshot "monday", and the content of that snapshot."""
+    lab, image = Cluster(LOCAL), new_directory(SHARE) / "archive.vhdx"
+    with lab.serving():
+        lab.run("disk", "attach", image, "--create", "--size", "2MiB", "--no-target")
+        lab.run("schedule", "add-snapshots", "hourly", "data", "--keep", 1)
+        monday = lab.write()
+        lab.run("disk", "snapshot", "monday", "data")
+    return lab, monday
+
+
+def disk_on_the_share():
+    lab, monday = cluster_with_a_disk_on_the_share()
+    with ExitStack() as servers:
+        with hanging():
+            servers.enter_context(lab.serving())
+            lab.fail_over()
+            lab.run("disk", "restore", "monday", "data")
+            assert lab.read() == monday
+            lab.run("schedule", "run", "hourly")
+            assert SHARE in lab.run("schedule", "run", "hourly", status=1)
+            assert len(lab.snapshots()) == 3
+            assert "hourly" in json.dumps(lab.alerts())
+        lab.wait_for(lambda: json.loads(lab.run("status", "--json"))["disks"][1]["ready"])
+        lab.run("schedule", "run", "hourly")
+        assert len(lab.snapshots()) == 2
+        assert not lab.alerts()
+
+        latest = lab.write()
+        with hanging():
+            assert "umount --lazy" in lab.refusal_to_delete("monday")
+            subprocess.run(["umount", "--lazy", SHARE], check=True)
+            lab.run("disk", "delete-snapshot", "monday", "data")
+            assert "monday" not in lab.snapshots()
+            assert lab.read() == latest
+
+
+def share_that_is_gone_for_good():
+    lab, monday = cluster_with_a_disk_on_the_share()
+    with lab.serving(), hanging():
+        detach, give_up = re.findall("`pyiscsi-target (.*?)`", lab.refusal_to_delete("monday"))
+        CliRunner().invoke(main, detach, catch_exceptions=False)  # exits with 1: the file stays open
+        result = CliRunner().invoke(main, give_up, catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        lab.run("disk", "delete-snapshot", "monday", "data")
+        assert not lab.snapshots()
+        assert lab.read() == monday
 
 
 if __name__ == "__main__":
