@@ -1,7 +1,7 @@
 """A clock that skips the time for which a share makes its callers wait.
 
 It skips only while no thread of the test or of its child processes can run, and it stops at each
-deadline. So a wait of minutes takes milliseconds, and a busy machine does not make a thread late.
+deadline. A wait of minutes therefore takes milliseconds, and a busy machine makes no thread late.
 A thread that waits for a real drive would count as idle, so the test's files must be in memory.
 
 The clock replaces those of the event loop and of `util.deadlines`. Child processes keep their own.
@@ -136,7 +136,7 @@ class Clock:
     def _wait_until_idle(self, has_ended=None):
         """Return when all other threads wait for something, or when `has_ended` is set."""
         while not (has_ended and has_ended.is_set()):
-            switches = _switches_of_other_threads()  # or two could take turns unnoticed
+            switches = _switches_of_other_threads()  # or two could alternate unnoticed
             is_running = any(map(_is_running, self._other_threads()))
             if not is_running and switches == _switches_of_other_threads():
                 return
