@@ -170,6 +170,10 @@ class Trials:
         if not (has_succeeded or scenario.changes is REFUSED or is_untouched):
             await self._finish(operation, facts)
             await self._check_access()
+        if has_succeeded and scenario.has_server and not scenario.is_restricted:
+            # A recovery leaves its targets disabled if a later backup may be unreadable.
+            for command in re.findall(r"run: pyiscsi-target (target enable .*)", operation.stderr):
+                await lab.run(command)
         if scenario.has_server:
             await self._require_served_disks()
         lab.require_no_crash()
