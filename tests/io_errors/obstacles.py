@@ -1,6 +1,7 @@
 """What a healthy server has around it. A guard that refuses because of these is too strict."""
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -9,6 +10,8 @@ from tests.io_errors.scenarios import Scenario, Shell, Step
 from tests.lifecycle.lab import NOBODY
 
 _DIRECTORIES = "system disks extra vault vault/backups"
+# These commands are refused next to a dead drive, which may have a child of the image.
+_DESTROYS_IMAGES = re.compile(r"delete|merge|create .*--force|--keep \d|schedule run")
 _FOREIGN_FILES = Shell(
     r"""
     ln -s nowhere.vhdx disks/unrelated-link.vhdx
@@ -48,7 +51,10 @@ def obstacles_for(scenario: Scenario) -> list[Step]:
     steps += [_FOREIGN_FILES, _PRIVATE_FILES]
     if scenario.command.startswith("backups restore-server"):  # it asks about each unknown image
         steps.append(Shell("find disks -type f -name 'unrelated-*.vhd*' -delete"))
-    return [*steps, _drop_privileges, _kill_unrelated_drive]
+    steps.append(_drop_privileges)
+    if not _DESTROYS_IMAGES.search(scenario.command):
+        steps.append(_kill_unrelated_drive)
+    return steps
 
 
 async def _drop_privileges(lab: Lab) -> None:
