@@ -171,7 +171,8 @@ def share_that_is_gone_for_good():
     lab, monday = cluster_with_a_disk_on_the_share()
     with lab.serving(), hanging():
         detach, give_up = re.findall("`pyiscsi-target (.*?)`", lab.refusal_to_delete("monday"))
-        CliRunner().invoke(main, detach, catch_exceptions=False)  # exits with 1: the file stays open
+        # This detaches the disk, but exits with 1, because its file cannot be closed.
+        CliRunner().invoke(main, detach, catch_exceptions=False)
         result = CliRunner().invoke(main, give_up, catch_exceptions=False)
         assert result.exit_code == 0, result.output
         lab.run("disk", "delete-snapshot", "monday", "data")
