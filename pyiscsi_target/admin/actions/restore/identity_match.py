@@ -36,7 +36,7 @@ from ....state.store import StateReader
 from ....util.errors import ExpectedError
 
 LOST_STATE = (
-    "If the state directory was lost and this is the same disk, detach it and repeat the restore,"
+    "If the state directory was lost and this is the same disk, detach it and restore it by name,"
     " which then brings back the WWN too"
 )
 

@@ -404,6 +404,28 @@ def test_stranger_is_denied_wherever_the_later_backup_is(lab, tmp_path, monkeypa
     assert bool(target.chap) is target.enabled is ((case, road) == ("renamed", "backup"))
 
 
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("road", ["backup", "restore backup"])
+def test_renamed_later_backup_disables_the_target(lab, road):
+    older = lab.backups()[-1]
+    require_secret(lab)
+    lab.back_up()
+    later = Backup.load(lab.backups()[-1])
+    rewrite(later, time_s=later.manifest.time_s + 3600)  # its name was ahead of the clock
+    later.path.rename(later.path.with_name("set-aside"))
+    config, output = recover_by(road, lab, older)
+    assert "set-aside" in output
+    assert not load_config(config).targets[TARGET].enabled
+
+
+def test_link_to_the_newest_backup_is_no_later_backup(lab):
+    newest = Backup.load(lab.backups()[-1])
+    rewrite(newest, time_s=newest.manifest.time_s + 30)
+    (lab.destination / "latest").symlink_to(newest.path)
+    config, _ = recover_by("restore backup", lab, newest.path)
+    assert load_config(config).targets[TARGET].enabled
+
+
 def test_newer_rules_in_another_destination_disable_a_backup_that_was_not_specified(lab, tmp_path):
     run("schedule", "add", lab.config, "other", tmp_path / "other")
     lab.back_up()
