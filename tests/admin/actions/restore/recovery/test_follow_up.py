@@ -8,7 +8,7 @@ import pytest
 
 from pyiscsi_target.admin.jobs.backup_report import RESTORE_FIRST, spared_space_advice
 from pyiscsi_target.backup.catalog import moved_destinations
-from pyiscsi_target.backup.destination import backups_in
+from pyiscsi_target.backup.destination import SPARED, backups_in
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.storage.backups import Lab, damage, run
@@ -104,6 +104,8 @@ def test_disks_of_a_lost_server_are_not_offered_for_release(tmp_path, loss):
 def test_full_destination_of_a_lost_server_advises_a_restore_before_a_deletion(tmp_path):
     lab = Loss(tmp_path)
     lab.lose("a", "b")
+    # Without creation times, the file system cannot show that the state directory is another one.
+    (lab.backups()[-1] / SPARED).touch()
     advice = spared_space_advice(load_config(lab.config), backups_in(lab.destination))
     assert advice.index(RESTORE_FIRST) < advice.index("backups delete")
 
