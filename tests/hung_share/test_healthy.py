@@ -117,6 +117,8 @@ PREPARATION = f"""
 ALL = GUARDED | {name: PREPARATION + story for name, story in STORIES.items()}
 
 _NAMES = re.compile(r"\b(?:data|quorum|log|vm|dvd|monday|hourly)\b")  # of disks and snapshots
+# A disk must be detachable from a share that is gone. The command then fails after its change.
+_STILL_CLOSING = "still waiting for a hung disk"
 
 
 # Each condition returns the share's response times for a line that makes about `requests` requests.
@@ -247,6 +249,8 @@ async def compare(tmp_path, story, condition, seed):
                 immediately if line.startswith("=") else condition(random, expected.requests)
             )
             outcome = await trial.run(line.removeprefix("= "), response_s)
+            if condition in MAY_FAIL and _STILL_CLOSING in outcome.output:
+                outcome = outcome._replace(has_failed=False)
             if outcome.has_failed and not expected.has_failed and condition in MAY_FAIL:
                 require_harmless_failure(line, outcome, before)
                 outcome = await trial.run(line.removeprefix("= "))

@@ -67,7 +67,9 @@ class Trial:
         facts = await stored(self._lab)
         if self._live is not None:
             for name, disk in self._live.app._disks.by_name.items():
-                facts[f"disk {name} is ready"] = disk.unit.store.is_ready
+                # A disabled target's disk stays open if its drive is silent, but no host gets it.
+                is_served = name not in self._live.app._disks.offline.names
+                facts[f"disk {name} is ready"] = is_served and disk.unit.store.is_ready
         return Outcome(has_failed, output, facts, len(requests))
 
     async def mount_anew(self):

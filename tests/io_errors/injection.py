@@ -26,6 +26,7 @@ from types import SimpleNamespace
 from pyiscsi_target.admin.actions import job_worker
 from pyiscsi_target.admin.jobs import process
 from pyiscsi_target.disks import disk
+from pyiscsi_target.disks.dependents import lookup
 from pyiscsi_target.storage.file.file_mark import file_mark
 
 HEALTHY, ARMED, TRIPPED = range(3)
@@ -296,6 +297,6 @@ def install(request):
 
     sys.addaudithook(check_change)
     _keep_marks(request["marks"])
-    disk.RETRY_INTERVAL_S = _RETRY_INTERVAL_S
+    disk.RETRY_INTERVAL_S = lookup.RETRY_S = _RETRY_INTERVAL_S
     if request["runs_jobs"]:
         _fork_workers(injector)

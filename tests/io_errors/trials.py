@@ -9,7 +9,7 @@ from functools import partial
 
 from tests.io_errors.access import require_no_intruder
 from tests.io_errors.facts import Facts, Observer, differences, require_harmless
-from tests.io_errors.faults import Call, Fault
+from tests.io_errors.faults import OUTAGES, Call, Fault
 from tests.io_errors.lab import Lab, Saved
 from tests.io_errors.scenarios import REFUSED, SCENARIOS, SERVE, Given, Scenario, Shell, Step
 from tests.lifecycle.processes import Process, Violation, require
@@ -75,6 +75,8 @@ class Trials:
     async def run(self, fault: Fault) -> Finding | None:
         if fault.extent != "once" and fault.call.path.startswith(self.scenario.may_be_dead):
             fault = fault._replace(extent="once")
+        if fault.extent == "drive" and self.scenario.command.startswith("disk delete-image"):
+            fault = fault._replace(extent=max(OUTAGES))  # the image of a dead drive is given up
         self._lab.fault = fault
         return await self._finding(self._with_fault())
 

@@ -26,7 +26,7 @@ def as_from_an_earlier_release(image):
             os.utime(snapshot.path, (snapshot.taken_s - DAY_S,) * 2)
 
 
-@pytest.mark.exhaustive(after=3)
+@pytest.mark.exhaustive(after=5)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 @pytest.mark.parametrize(("bits", "is_old"), [(0o060, True), (0o660, True), (0o660, False)])
