@@ -107,7 +107,7 @@ def test_full_destination_of_a_lost_server_advises_a_restore_before_a_deletion(t
     # Without creation times, the file system cannot show that the state directory is another one.
     (lab.backups()[-1] / SPARED).touch()
     advice = spared_space_advice(load_config(lab.config), backups_in(lab.destination))
-    assert advice.index(RESTORE_FIRST) < advice.index("backups delete")
+    assert advice.index(RESTORE_FIRST) < advice.index("pyiscsi-target backups")
 
 
 def test_server_that_has_lost_only_its_state_is_not_advised_to_restore_another(tmp_path):
